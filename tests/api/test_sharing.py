@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import re
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
 import psutil
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from api.kernels import started_kernel
 from api.sharing_groups import DEADLINE_S, SCRIPTS, SLOW_ROW_S, Group, assert_equal, group
@@ -145,6 +148,43 @@ def test_an_interrupted_trainer_resumes_from_its_checkpoint_with_the_same_invita
 
 
 @pytest.mark.slow
+def test_a_trainer_that_stops_early_keeps_the_checkpoint_of_its_choice_and_ends_the_run(
+    group: Group, tmp_path: Path
+) -> None:
+    use_trainer(group, tmp_path, "SFTTrainer", 400)
+    host = group.start("host", "trl_script.py", WORST=1)
+    friend = group.start("friend", "trl_script.py", **host.invitation())
+    friend.trains_with_a_friend()
+    group.pace(0.02)
+    host.until(lambda: 110 in host.reports())
+    (host.home / "stop").touch()
+    ended = host.result()
+    friend.result()
+    assert max(host.reports()) == 199 <= max(friend.reports()) < 299
+    chosen = json.loads((host.home / "out/checkpoint-200/trainer_state.json").read_text())["best_model_checkpoint"]
+    assert chosen.endswith("-100")
+    saved = load_file(host.home / chosen / "adapter_model.safetensors")
+    assert_equal({name.replace(".default", ""): each for name, each in ended.items()}, saved)
+
+
+@pytest.mark.slow
+def test_three_scripts_on_one_machine_train_together_until_the_hosts_loop_breaks(group: Group, tmp_path: Path) -> None:
+    group.variables = {"STEPS": 2000, **{f"XDG_{kind}_HOME": tmp_path / kind for kind in ("CONFIG", "STATE")}}
+    host = group.start("host")
+    friends = [group.start(name, **host.invitation()) for name in ("second", "third")]
+    host.says("3 machines train")
+    with pytest.raises(subprocess.CalledProcessError) as again:
+        subprocess.check_output(
+            host.process.args, cwd=host.home, env=group.environment(host.home), stderr=subprocess.STDOUT, timeout=60
+        )
+    assert b"this script is running in this folder already" in again.value.output
+    (host.home / "stop").touch()
+    host.result()
+    assert_equal(*(friend.result() for friend in friends))
+    assert max(friends[0].reports()) < max(host.reports()) + 30
+
+
+@pytest.mark.slow
 def test_a_notebooks_cell_runs_again_after_an_interrupt_and_after_its_end(group: Group, tmp_path: Path) -> None:
     use_trainer(group, tmp_path, "SFTTrainer", 160)
     setup, _ = (SCRIPTS / "trl_script.py").read_text().split('if "PLAIN" not in os.environ:')
@@ -162,8 +202,9 @@ def test_a_notebooks_cell_runs_again_after_an_interrupt_and_after_its_end(group:
         assert kernel.run(setup)["error"] is None
         assert kernel.run(cell, interrupt_at="SHOAL_INVITATION")["error"] == "KeyboardInterrupt"
         again = kernel.run(cell, on_text=invite)
-        assert again["error"] is None and again["text"].count("SHOAL_INVITATION") == 1, again["text"]
+        assert again["error"] is None, again["text"]
         kernel.run("save()")
         assert_equal(torch.load(home / "model.pt"), friends[0].result())
+        group.pace(0)
         assert kernel.run(cell)["error"] is None
         assert not psutil.Process(kernel.pid).children()

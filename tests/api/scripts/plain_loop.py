@@ -53,4 +53,6 @@ else:
     with shoal.share(model, optimizer, steps=STEPS, scheduler=scheduler, first_step=first) as run:
         for batch in run.batches(loader):
             train(run.step, batch)
+            if Path("stop").exists():
+                break
 torch.save(model.state_dict(), "model.pt")

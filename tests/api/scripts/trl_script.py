@@ -1,4 +1,7 @@
-"""LoRA with the trainer that ``TRAINER`` names, on the model in the folder ``MODEL``."""
+"""LoRA with the trainer that ``TRAINER`` names, on the model in the folder ``MODEL``.
+
+With ``WORST`` it ends with the checkpoint of the highest held-out loss, which is surely not its last.
+"""
 
 import json
 import os
@@ -29,6 +32,9 @@ settings = {
     "eval_strategy": "steps",
     "eval_steps": steps // 4,
     "save_steps": steps // 4,
+    "load_best_model_at_end": "WORST" in os.environ,
+    "metric_for_best_model": "loss",
+    "greater_is_better": "WORST" in os.environ,
     "use_cpu": True,
     "bf16": False,
     "gradient_checkpointing": False,
@@ -42,10 +48,14 @@ class Reports(transformers.TrainerCallback):
         losses = {key: logs[key] for key in ("loss", "eval_loss") if key in logs}
         print(json.dumps({"step": state.global_step - 1, **losses}), flush=True)
 
+    def on_evaluate(self, args, state, control, **parts):
+        control.should_training_stop |= Path("stop").exists()
+
 
 def pace(module, arguments, keywords):
     if module.training and "ROW_S" in os.environ:
-        time.sleep(len(keywords["input_ids"]) * float(Path(os.environ["ROW_S"]).read_text()))
+        rows = len(arguments[0] if arguments else keywords["input_ids"])
+        time.sleep(rows * float(Path(os.environ["ROW_S"]).read_text()))
 
 
 def save():

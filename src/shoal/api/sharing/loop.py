@@ -52,8 +52,9 @@ class SharedLoop:
         steps, self._steps = self._steps, None
         if steps is not None:
             try:
-                if kind is None and self.step < self._count:
+                if kind is None and self.step < self._count and not steps.is_over:
                     steps.end(self.step)
+                    steps.load_agreed(self.step + 1)
                     steps.stop_early(self.step + 1)
             finally:
                 steps.close()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import secrets
@@ -20,10 +19,10 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from shoal.api.sessions import OwnSession
+from shoal.api.sharing.home import Home
 from shoal.api.sharing.weights import Weights
 from shoal.errors import ShoalError
 from shoal.launcher.spec import Elastic, JobSource, JoinSource, LaunchSpec, ResourceOptions
-from shoal.runtime.roster.credentials import state_folder
 from shoal.runtime.scripts import channel, jobs, terms
 from shoal.runtime.scripts.channel import Answer, Order
 from shoal.utils import toml
@@ -35,8 +34,6 @@ POLL_S = 0.1
 LEAVING_S = 30.0
 """How long a member may take to leave its run, before it is killed."""
 RESOURCES = ResourceOptions(workers=1, threads=1, device="cpu")
-VISITED = "visited"
-"""This file shows that a friend has been in the host's run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,22 +45,16 @@ class Options:
 
 
 class Member:
-    """Starts the launcher. Its folder has keys, so it is with Shoal's state and not among the script's output.
-
-    Args:
-        resumes: the script continues from a checkpoint, so a host continues its run, with the same invitation.
-    """
+    """Starts the launcher. `resumes` and the errors are as for `Home`."""
 
     def __init__(
         self, options: Options, weights: Weights, own: terms.Terms, *, steps: int, batch: int, seed: int, resumes: bool
     ) -> None:
         self.is_host = options.invitation is None
         encoded = terms.encode(own)
-        key = f"{options.invitation or Path.cwd()} {encoded}"
-        self._home = state_folder() / "scripts" / hashlib.sha256(key.encode()).hexdigest()[:16]
-        if self.is_host and not resumes:
-            shutil.rmtree(self._home, ignore_errors=True)
-        self._home.mkdir(parents=True, exist_ok=True)
+        self.home = Home(options.invitation, encoded, resumes=resumes)
+        job_file = self.home.folder / "job.toml"
+        runs = self.home.folder / "runs"
         self._scratch = Path(tempfile.mkdtemp(prefix="shoal-script-"))
         self.vectors = channel.vectors_in(self._scratch / "vectors", weights.size, create=True)
         weights.store(self.vectors.result)
@@ -71,35 +62,27 @@ class Member:
         self._listener = Listener(authkey=self._key.encode())
         self._connection: Connection | None = None
         self._is_closed = False
-        self.invitation: str | None = None
         if self.is_host:
             tables = jobs.tables(
                 size=weights.size, is_adapter=weights.is_adapter, terms=encoded, seed=seed, steps=steps, batch=batch
             )
-            (self._home / "job.toml").write_text(toml.dumps(tables), encoding="utf-8")
-        source = (
-            JobSource(path=self._home / "job.toml")
-            if self.is_host
-            else JoinSource(invitation=options.invitation, script=encoded)
-        )
+            job_file.write_text(toml.dumps(tables), encoding="utf-8")
+        source = JobSource(path=job_file) if self.is_host else JoinSource(invitation=options.invitation, script=encoded)
         spec = LaunchSpec(
             source=source,
             placement=options.placement,
             resources=RESOURCES,
-            resume=self.is_host and (self._home / "runs").is_dir(),
-            runs=self._home / "runs",
+            resume=self.is_host and runs.is_dir(),
+            runs=runs,
         )
         address = json.dumps([self._listener.address, self._key, os.fspath(self._scratch / "vectors")])
-        self._session = OwnSession(spec, shows_steps=False, environment={channel.ADDRESS: address})
+        environment = {**self.home.environment, channel.ADDRESS: address}
+        self._session = OwnSession(spec, shows_steps=False, environment=environment)
         self._threads = [
             threading.Thread(target=each, name="shoal", daemon=True) for each in (self._accept, self._show)
         ]
         for thread in self._threads:
             thread.start()
-
-    @property
-    def was_visited(self) -> bool:
-        return (self._home / VISITED).exists()
 
     @property
     def is_connected(self) -> bool:
@@ -118,7 +101,7 @@ class Member:
         while True:
             if (order := self._received(POLL_S if waits else 0.0)) is not None:
                 if order.members > 1:
-                    (self._home / VISITED).touch()
+                    self.home.note_visit()
                 return order
             if not waits or self.has_ended:
                 return None
@@ -152,7 +135,7 @@ class Member:
             NetworkFolder(self._session.folder).request_ending()
 
     def close(self, *, is_finished: bool) -> None:
-        """Leave the run. Only one that is not finished keeps its folder, for a script that resumes."""
+        """Leave the run."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -172,8 +155,7 @@ class Member:
                 thread.join(LEAVING_S)
             self._listener.close()
             shutil.rmtree(self._scratch, ignore_errors=True)
-            if is_finished:
-                shutil.rmtree(self._home, ignore_errors=True)
+            self.home.close(is_finished=is_finished)
 
     def _received(self, within: float) -> Order | None:
         connection = self._connection
@@ -191,19 +173,18 @@ class Member:
     def _show(self) -> None:
         """Print the invitation and the run's notes, also while the script is busy."""
         shown = 0
+        has_invited = False
         while not self._is_closed:
             reports = self._session.reports[shown:]
             shown += len(reports)
             self._session.text.clear()
             for report in reports:
                 if report["kind"] == "invitation":
-                    self.invitation = report["invitation"]
-                    echo(
-                        f"shoal: friends join by running this script with\n\n  {INVITATION}={self.invitation}\n",
-                        err=True,
-                    )
-                    if report["access"] in ("local", "ipv6"):
+                    setting = f"{INVITATION}={report['invitation']}"
+                    echo(f"shoal: friends join by running this script with\n\n  {setting}\n", err=True)
+                    if report["access"] in ("local", "ipv6") and not has_invited:
                         echo(f"shoal: {UNREACHABLE}", err=True)
+                    has_invited = True
                 elif report["kind"] == "note":
                     echo(f"shoal: {report['text']}", err=True)
             time.sleep(2 * POLL_S)

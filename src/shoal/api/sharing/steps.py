@@ -57,7 +57,7 @@ class Steps:
         self.member = Member(
             options, self._weights, own, steps=steps, batch=rows.batch, seed=next_shuffle_seed(), resumes=first > 0
         )
-        self.has_company = not self.member.is_host or self.member.was_visited
+        self.has_company = not self.member.is_host or self.member.home.was_visited
         self.is_over = False
         self._is_lost = False
         """The launcher has failed, and the host's script goes on alone."""
@@ -125,10 +125,11 @@ class Steps:
         return not self.has_company or self.is_over or (order is not None and order.step == done)
 
     def stop_early(self, done: int) -> None:
-        """A host ends the run for all members. A friend only leaves it."""
-        if self.member.is_host and self.has_company and not self.member.has_ended:
-            self.load_agreed(done)
+        """A host ends the run for all members, which takes them a step or two. A friend only leaves it."""
+        if self.member.is_host and self.member.home.was_visited and not self.member.has_ended:
             self.member.end_run()
+            while self._order or self.member.order(waits=True):
+                self._answer_with_weights(done)
 
     def close(self) -> None:
         for hook in self._hooks:
@@ -188,7 +189,7 @@ class Steps:
         step, weights = result
         self._has_result = True
         self.is_over = step < self._steps
-        if self.has_company or self.member.was_visited:
+        if self.has_company or self.member.home.was_visited:
             self.has_company = True
             self._weights.load(weights)
 

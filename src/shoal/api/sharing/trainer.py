@@ -128,9 +128,10 @@ class SharingCallback(TrainerCallback):
             self._steps.stop_early(state.global_step)
 
     def _prepare_assessment(self, state: Any, control: Any) -> None:
-        """Evaluations and checkpoints get the agreed weights, or are skipped if the run is beyond their step."""
+        """Evaluations, checkpoints and the end get the agreed weights. The first two are skipped if the run is beyond
+        their step. `on_train_end` would be too late: it follows the loading of the best model."""
         assert self._steps is not None
-        is_due = control.should_evaluate or control.should_save or state.global_step == state.max_steps
+        is_due = control.should_evaluate or control.should_save or control.should_training_stop
         if is_due and not self._steps.load_agreed(state.global_step):
             control.should_evaluate = control.should_save = False
 

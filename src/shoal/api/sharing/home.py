@@ -1,0 +1,76 @@
+"""The folder of a script's member. It has keys, so it is with Shoal's state and not among the script's output."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from contextlib import ExitStack
+from itertools import count
+from pathlib import Path
+
+from shoal.errors import UserError
+from shoal.runtime.roster.credentials import active_run, going, state_folder
+from shoal.transport.peering.invitation import Invitation
+from shoal.utils import system
+
+VISITED = "visited"
+"""This file shows that a friend has been in the host's run."""
+
+
+class Home:
+    """The same script finds the same one again.
+
+    Args:
+        terms: the script's, encoded.
+        resumes: the script continues from a checkpoint, so a host continues its run, with the same invitation.
+
+    Attributes:
+        environment: for the launcher. A further script on a machine, as for a second GPU, has a key of its own.
+
+    Raises:
+        UserError: the script would replace a run that it is still hosting.
+    """
+
+    def __init__(self, invitation: str | None, terms: str, *, resumes: bool) -> None:
+        self._lock = ExitStack()
+        self.environment: dict[str, str] = {}
+        if invitation is None:
+            self.folder = _host_folder(terms, resumes=resumes)
+            return
+        run = Invitation.find(invitation).admits.run
+        for number in count(0 if active_run(run) is None else 1):
+            self.folder = _folder(f"{run.hex()} {number} {terms}")
+            if self._lock.enter_context(system.locked(self.folder)):
+                if number:
+                    self.environment = {f"XDG_{kind}_HOME": str(self.folder) for kind in ("CONFIG", "STATE")}
+                return
+
+    @property
+    def was_visited(self) -> bool:
+        return (self.folder / VISITED).exists()
+
+    def note_visit(self) -> None:
+        (self.folder / VISITED).touch()
+
+    def close(self, *, is_finished: bool) -> None:
+        """Only a run that is not finished keeps its folder."""
+        self._lock.close()
+        if is_finished:
+            shutil.rmtree(self.folder, ignore_errors=True)
+
+
+def _host_folder(terms: str, *, resumes: bool) -> Path:
+    folder = _folder(f"{Path.cwd()} {terms}")
+    if any(run.folder.resolve().is_relative_to(folder.resolve()) for run in going()):
+        hint = "to join it, put its invitation in SHOAL_INVITATION"
+        raise UserError("this script is running in this folder already", file=str(Path.cwd()), hint=hint)
+    if not resumes:
+        shutil.rmtree(folder)
+        folder.mkdir()
+    return folder
+
+
+def _folder(key: str) -> Path:
+    folder = state_folder() / "scripts" / hashlib.sha256(key.encode(errors="replace")).hexdigest()[:16]
+    folder.mkdir(parents=True, exist_ok=True)
+    return folder
