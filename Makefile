@@ -123,7 +123,7 @@ all: $(READY)
 slowest: $(READY) ## the slowest files and tests in the last run of each tier
 	@$(BIN)/python tests/slowest.py $(DURATIONS) $(ARGS)
 
-versions: $(READY) ## commands and smoke tests with the newest, the lowest and Colab's libraries; downloads 7 GB
+versions: $(READY) ## commands and smoke tests with the newest, the lowest and notebooks' libraries; downloads 7 GB
 	@$(BIN)/python tests/versions.py $(ARGS)
 
 gpu: $(READY) ## the tests that need a GPU; at most ten minutes on one

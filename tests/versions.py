@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-from shoal.analysis.doctor.devices import NEWEST_TESTED_TORCH, OLDEST_TORCH
+from shoal.analysis.doctor.devices import NEWEST_TESTED_TORCH, OLDEST_TORCH, OLDEST_TORCH_FOR_SCRIPTS
 
 ROOT = Path(__file__).resolve().parent.parent
 EXTRAS = ("hf", "open")
@@ -82,12 +82,14 @@ def lowest_bounds() -> tuple[str, ...]:
     return tuple(each.replace(">=", "==") for each in declared if not each.startswith("torch>"))
 
 
-OLDEST, NEWEST = (f"{major}.{minor}" for major, minor in (OLDEST_TORCH, NEWEST_TESTED_TORCH))
+FOR_SCRIPTS, OLDEST, NEWEST = (
+    f"{major}.{minor}" for major, minor in (OLDEST_TORCH_FOR_SCRIPTS, OLDEST_TORCH, NEWEST_TESTED_TORCH)
+)
 ENVIRONMENTS = {
     "newest": Versions(python="3.14"),
     "lowest": Versions(python="3.11", torch=OLDEST, packages=lowest_bounds()),
     "colab": Versions(python="3.13", torch="2.11", packages=("torch==2.11.*", *COLAB)),
-    "notebooks": Versions(python="3.12", torch=OLDEST, packages=NOTEBOOK_PINS, only_shares=True),
+    "notebooks": Versions(python="3.12", torch=FOR_SCRIPTS, packages=NOTEBOOK_PINS, only_shares=True),
 }
 
 
@@ -129,7 +131,7 @@ def provide(versions: Versions, folder: Path) -> Path:
     python = folder / "bin" / "python"
     if not python.exists():
         packages = [f"python={versions.python}", "pip"]
-        if versions.torch == OLDEST:  # a small CPU build, which conda-forge lacks for the others
+        if versions.torch in (FOR_SCRIPTS, OLDEST):  # a small CPU build, which conda-forge lacks for the others
             packages.append(f"pytorch-cpu={versions.torch}")
         channel = "--override-channels", "--channel", "conda-forge"
         run(program("micromamba", "mamba", "conda"), "create", "--quiet", "--yes", "-p", folder, *channel, *packages)

@@ -54,6 +54,8 @@ SLICE = 1 << 21
 """Elements that are converted or compared at a time."""
 SAMPLE, SAMPLES = 4096, 8
 """Bytes per sample and samples per tensor of a `digest`."""
+SAFE_UNPICKLER = "2.10"
+"""In earlier releases of torch, a crafted file can run code despite `weights_only` (CVE-2026-24747)."""
 _LONGEST_HEADER = 100_000_000
 
 
@@ -192,9 +194,13 @@ def index(file: Path) -> Any:
         OSError: it cannot be opened.
         ValueError, RuntimeError, EOFError: it is damaged.
         pickle.UnpicklingError: it holds objects other than tensors.
+        UserError: this torch cannot read it safely.
     """
     if file.suffix == ".safetensors":
         return _safetensors_index(file)
+    if torch.__version__ < SAFE_UNPICKLER:
+        problem = f"torch {torch.__version__} cannot read such a file safely"
+        raise UserError(problem, file=str(file), hint=f"use safetensors, or torch {SAFE_UNPICKLER} or newer")
     if not zipfile.is_zipfile(file):
         return torch.load(file, map_location="cpu", weights_only=True)
 

@@ -21,6 +21,7 @@ from shoal.utils.installation import pip_command, replace_torch_hint
 from shoal.utils.units import show_bytes
 
 OLDEST_TORCH, NEWEST_TESTED_TORCH = (2, 10), (2, 16)
+OLDEST_TORCH_FOR_SCRIPTS = (2, 8)
 LEAST_MEMORY = 2e9
 _NVIDIA, _DISPLAY = "0x10de", "0x03"
 
@@ -110,7 +111,10 @@ def _torch(machine: Machine) -> Finding:
     text = f"torch {machine.torch}, {f'built for {machine.build}' if machine.build else 'CPU build'}"
     oldest, newest = (".".join(map(str, each)) for each in (OLDEST_TORCH, NEWEST_TESTED_TORCH))
     if version < OLDEST_TORCH:
-        return fail("torch", f"{text}: Shoal needs {oldest} or newer", pip_command("install", f"torch>={oldest}"))
+        upgrade = pip_command("install", f"torch>={oldest}")
+        if version >= OLDEST_TORCH_FOR_SCRIPTS:
+            return warn("torch", f"{text}: all but shoal.share needs {oldest} or newer", upgrade)
+        return fail("torch", f"{text}: Shoal needs {oldest} or newer", upgrade)
     if version > NEWEST_TESTED_TORCH:
         return note("torch", f"{text}: newer than {newest}, the newest that Shoal was tested with")
     return ok("torch", text)
