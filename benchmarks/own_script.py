@@ -119,7 +119,7 @@ def measure_cost(machines: Machines) -> None:
 
 
 def measure_rates(machines: Machines, steps: int, rate: float) -> None:
-    for rates in ((rate / 2, rate), (2 * rate, 4 * rate)):
+    for rates in ((rate / 4, rate / 2), (rate, 2 * rate)):
         scripts = {each: machines.start(n, WORTH_MODEL, steps // 2, each) for n, each in enumerate(rates)}
         for each, script in scripts.items():
             print(f"alone, {steps // 2} steps at {each}: loss {script.result()['held_out']:.4f}", flush=True)
@@ -169,7 +169,7 @@ def main() -> None:
     parser.add_argument("data", type=Path, help="questions and answers, as those of GSM8K")
     parser.add_argument("part", nargs="?", default="worth", choices=("worth", "cost", "rates"))
     parser.add_argument("--steps", type=int, default=128)
-    parser.add_argument("--rate", type=float, default=0.004)
+    parser.add_argument("--rate", type=float, default=0.008)
     parser.add_argument("--link", default="0.35 Mbps", help="the default is to a core as 20 Mbit/s are to a T4")
     parser.add_argument("--keep", type=Path, help="work in this existing folder, and keep it")
     options = parser.parse_args()
