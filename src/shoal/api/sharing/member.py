@@ -20,13 +20,13 @@ from torch import Tensor
 
 from shoal.api.sessions import OwnSession
 from shoal.api.sharing.home import Home
+from shoal.api.sharing.notes import say
 from shoal.api.sharing.weights import Weights
 from shoal.errors import ShoalError
 from shoal.launcher.spec import Elastic, JobSource, JoinSource, LaunchSpec, ResourceOptions
 from shoal.runtime.scripts import channel, jobs, terms
 from shoal.runtime.scripts.channel import Answer, Order
 from shoal.utils import toml
-from shoal.utils.terminal import echo
 
 INVITATION = "SHOAL_INVITATION"
 UNREACHABLE = 'other networks cannot reach this machine; for friends elsewhere, pass relays="public" to shoal.share'
@@ -181,10 +181,10 @@ class Member:
             for report in reports:
                 if report["kind"] == "invitation":
                     setting = f"{INVITATION}={report['invitation']}"
-                    echo(f"shoal: friends join by running this script with\n\n  {setting}\n", err=True)
+                    say(f"friends join by running this script with\n\n  {setting}\n")
                     if report["access"] in ("local", "ipv6") and not has_invited:
-                        echo(f"shoal: {UNREACHABLE}", err=True)
+                        say(UNREACHABLE)
                     has_invited = True
                 elif report["kind"] == "note":
-                    echo(f"shoal: {report['text']}", err=True)
+                    say(report["text"])
             time.sleep(2 * POLL_S)

@@ -15,12 +15,12 @@ from torch import nn
 
 from shoal.api.sharing import description
 from shoal.api.sharing.member import Member, Options
+from shoal.api.sharing.notes import say
 from shoal.api.sharing.rows import Rows, next_shuffle_seed
 from shoal.api.sharing.weights import Weights
 from shoal.errors import ShoalError
 from shoal.runtime.scripts.channel import Answer, Order
 from shoal.runtime.scripts.terms import Terms
-from shoal.utils.terminal import echo
 from shoal.utils.text import plural
 
 COPY_SHARE = 0.01
@@ -182,7 +182,7 @@ class Steps:
             error = error or ShoalError("the run has ended without a model")
             if not self.member.is_host:
                 raise error
-            echo(f"shoal: training alone from here on: {error.report()}", err=True)
+            say(f"training alone from here on: {error.report()}")
             self._is_lost = True
             self.has_company = False
             return
@@ -198,7 +198,7 @@ class Steps:
             self._workers = order.workers
             share = f"this one takes {rows} of {plural(self._rows.batch, 'row')}"
             text = f"{order.workers} machines train, and {share}" if order.workers > 1 else "this machine trains alone"
-            echo(f"shoal: from step {order.step + 1:,} on, {text}", err=True)
+            say(f"from step {order.step + 1:,} on, {text}")
 
     def _scale_rates(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if self._lr_factor != 1.0:

@@ -1,0 +1,15 @@
+"""Shoal's lines among a script's own output."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import nullcontext
+
+from shoal.utils.terminal import echo
+
+
+def say(text: str) -> None:
+    """The line appears above a progress bar of the script, if it has one."""
+    bars = getattr(sys.modules.get("tqdm"), "tqdm", None)
+    with nullcontext() if bars is None else bars.external_write_mode(file=sys.stderr):
+        echo(f"shoal: {text}", err=True)
