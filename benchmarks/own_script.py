@@ -2,7 +2,7 @@
 
     python benchmarks/own_script.py records.jsonl worth     25 minutes on two cores; needs the lab
     python benchmarks/own_script.py records.jsonl cost      10 minutes
-    python benchmarks/own_script.py records.jsonl rates     15 minutes
+    python benchmarks/own_script.py records.jsonl rates     20 minutes
 
 The script is `_sft_script.py`, on short records. Each machine has one unpaced core, and the model on its disk.
 
