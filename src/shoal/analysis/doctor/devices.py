@@ -110,11 +110,11 @@ def _torch(machine: Machine) -> Finding:
     version = (int(found[1]), int(found[2])) if found else (0, 0)
     text = f"torch {machine.torch}, {f'built for {machine.build}' if machine.build else 'CPU build'}"
     oldest, newest = (".".join(map(str, each)) for each in (OLDEST_TORCH, NEWEST_TESTED_TORCH))
-    if version < OLDEST_TORCH:
-        upgrade = pip_command("install", f"torch>={oldest}")
-        if version >= OLDEST_TORCH_FOR_SCRIPTS:
-            return warn("torch", f"{text}: all but shoal.share needs {oldest} or newer", upgrade)
+    upgrade = pip_command("install", f"torch>={oldest}")
+    if version < OLDEST_TORCH_FOR_SCRIPTS:
         return fail("torch", f"{text}: Shoal needs {oldest} or newer", upgrade)
+    if version < OLDEST_TORCH:
+        return warn("torch", f"{text}: all but shoal.share needs {oldest} or newer", upgrade)
     if version > NEWEST_TESTED_TORCH:
         return note("torch", f"{text}: newer than {newest}, the newest that Shoal was tested with")
     return ok("torch", text)
