@@ -13,7 +13,7 @@ from shoal import cluster as clusters
 from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.models import clip, games, gpt, hugging_face, local, losses, mixture_gpt, projected, subspace
+from shoal.models import clip, games, gpt, hugging_face, local, losses, mirror, mixture_gpt, projected, subspace
 from shoal.planners import planning
 from shoal.runtime.preparation.consent import HARMLESS, check, check_plan
 
@@ -46,6 +46,7 @@ def test_every_built_in_callable_is_listed_as_harmless() -> None:
         if inspect.isfunction(value) or name.endswith("GPT")
     }
     shipped |= {f"{clip.__name__}:{function.__name__}" for function in (clip.classifier, clip.loss)}
+    shipped |= {f"{mirror.__name__}:{each.__name__}" for each in (mirror.Mirror, mirror.loss, mirror.rows)}
     helpers = {
         "rotations",
         "turn",
