@@ -87,9 +87,9 @@ def join(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
     if prepared is None:
         emit(Note("no other member answers, so there is nothing to end", {"kind": "unanswered"}))
         return 0
-    terms.check(prepared.job, spec.source.script)
     if spec.source.lent and prepared.job.data.private:
         raise UserError("a lent machine offers no private data", hint="to take part, use `shoal join`")
+    terms.check(prepared.job, spec.source.script)
     command = spec.resume_command(prepared.folder.root, serves=spec.serve)
     session = Session(emit=emit, world="joined", command=command, options=tuple(spec.member_words(serves=spec.serve)))
     network = NetworkFolder(prepared.folder.root)
