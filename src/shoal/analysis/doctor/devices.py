@@ -107,7 +107,7 @@ def has_nvidia(pci: Iterator[tuple[str, str]]) -> bool:
 
 def _torch(machine: Machine) -> Finding:
     found = re.match(r"(\d+)\.(\d+)", machine.torch)
-    version = (int(found[1]), int(found[2])) if found else (0, 0)
+    version = tuple(map(int, found.groups())) if found else ()
     text = f"torch {machine.torch}, {f'built for {machine.build}' if machine.build else 'CPU build'}"
     oldest, newest = (".".join(map(str, each)) for each in (OLDEST_TORCH, NEWEST_TESTED_TORCH))
     upgrade = pip_command("install", f"torch>={oldest}")
