@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import ChainDataset, DataLoader
+from torch.utils.data import ChainDataset, DataLoader, Dataset
 
 import shoal
 from shoal.api.sharing import description
@@ -52,6 +53,44 @@ def test_the_first_difference_is_refused_with_both_values(change: dict, message:
 def test_another_precision_is_no_difference() -> None:
     assert described(dtype=torch.bfloat16) != described()
     terms.check(hosted(described()), described(dtype=torch.bfloat16))
+
+
+def described_data(rows) -> str:
+    return terms.encode(description.data_terms(Rows(DataLoader(rows, batch_size=4))))
+
+
+@pytest.mark.parametrize("form", [torch.Tensor.clone, torch.Tensor.numpy, torch.Tensor.tolist])
+def test_data_of_floating_point_numbers_is_compared_up_to_its_rounding(form) -> None:
+    values = torch.randn(2, 40, 100, generator=torch.Generator().manual_seed(0))
+    values[:, :, 0] = torch.nan
+    job = hosted(described_data(form(values[0])))
+    terms.check(job, described_data(form(values[0].bfloat16().float())))
+    with pytest.raises(UserError, match=r"a number in the data differs: this script has -?\d.*the host's has -?\d"):
+        terms.check(job, described_data(form(values[1])))
+
+
+def test_rows_may_have_arrays_that_torch_cannot_convert() -> None:
+    def described_rows(word: str) -> str:
+        rows = [{"words": np.array([word]), "mirrored": np.arange(3.0)[::-1], "none": np.zeros(0)}]
+        return terms.encode(description.data_terms(Rows(DataLoader(rows, collate_fn=list))))
+
+    terms.check(hosted(described_rows("one")), described_rows("one"))
+    with pytest.raises(UserError, match="the digest of the rows differs"):
+        terms.check(hosted(described_rows("one")), described_rows("two"))
+
+
+def test_an_augmentation_with_its_own_generator_is_no_difference() -> None:
+    class Noise(Dataset):
+        def __init__(self, seed: int) -> None:
+            self.generator = torch.Generator().manual_seed(seed)
+
+        def __len__(self) -> int:
+            return 8
+
+        def __getitem__(self, row: int) -> torch.Tensor:
+            return torch.randn(3, generator=self.generator)
+
+    terms.check(hosted(described_data(Noise(0))), described_data(Noise(1)))
 
 
 def test_scripts_and_jobs_do_not_join_each_other() -> None:

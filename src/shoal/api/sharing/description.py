@@ -6,6 +6,7 @@ Devices, micro-batches, precisions, versions and folders are left out, since mem
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -16,7 +17,7 @@ from torch import Tensor, nn
 from shoal.api.sharing.rows import Rows, own_randomness
 from shoal.api.sharing.weights import Weights
 from shoal.errors import UserError
-from shoal.runtime.scripts.terms import BASE_MODEL, Terms
+from shoal.runtime.scripts.terms import BASE_MODEL, DATA_NUMBERS, Terms
 from shoal.utils.torch_private import BatchNormBase
 
 ADAPTER_SETTINGS = {
@@ -32,6 +33,10 @@ COMPARED_ROWS = 20_000
 COMPARED_MEDIA = 32
 """Of more rows, so many are compared, at equal distances; fewer if each has an image or a sound to decode."""
 COLLATED_ROWS = 4
+NUMBER_ROWS = 16
+NUMBERS_PER_ROW = 32
+
+NumpyValue = np.ndarray | np.generic
 
 
 def model_terms(model: nn.Module, weights: Weights) -> Terms:
@@ -79,7 +84,7 @@ def data_terms(rows: Rows) -> Terms:
     dataset: Any = rows.dataset
     count = len(dataset)
     with own_randomness():
-        has_media = any(hasattr(leaf, "tobytes") and not isinstance(leaf, np.ndarray) for leaf in _leaves(dataset[0]))
+        has_media = any(hasattr(leaf, "tobytes") and not isinstance(leaf, NumpyValue) for leaf in _leaves(dataset[0]))
         compared = _spread(count, COMPARED_MEDIA if has_media else COMPARED_ROWS)
         return {
             "the number of rows": count,
@@ -87,7 +92,32 @@ def data_terms(rows: Rows) -> Terms:
             "the digest of the collator's output": _digest(
                 rows.collated([row]) for row in _spread(count, COLLATED_ROWS)
             ),
+            DATA_NUMBERS: _repeatable_numbers(dataset),
         }
+
+
+def _repeatable_numbers(dataset: Any) -> list[float]:
+    """Some floating-point numbers of some rows. There are none if the data set draws them with its own generator."""
+    readings: list[list[float]] = []
+    for _ in range(2):
+        with own_randomness():
+            readings.append([each for row in _spread(len(dataset), NUMBER_ROWS) for each in _numbers(dataset[row])])
+    return readings[0] if readings[0] == readings[1] else []
+
+
+def _numbers(row: Any) -> list[float]:
+    numbers: list[float] = []
+    for leaf in filter(_is_floating_point, _leaves(row)):
+        values = (leaf.to_dense() if isinstance(leaf, Tensor) else np.asarray(leaf)).reshape(-1)
+        numbers += values[:: _spread(len(values), NUMBERS_PER_ROW).step].tolist()
+    sample = numbers[:: _spread(len(numbers), NUMBERS_PER_ROW).step]
+    return [number if math.isfinite(number) else 0.0 for number in sample]
+
+
+def _is_floating_point(leaf: Any) -> bool:
+    if isinstance(leaf, Tensor):
+        return leaf.is_floating_point()
+    return isinstance(leaf, float | NumpyValue) and np.asarray(leaf).dtype.kind == "f"
 
 
 def _spread(count: int, most: int) -> range:
@@ -98,9 +128,9 @@ def _digest(items: Iterator[Any]) -> str:
     """Of texts, integers and images. Only the shapes of other numbers count, since their rounding may differ."""
     digest = hashlib.sha256()
     for leaf in (leaf for item in items for leaf in _leaves(item)):
-        if isinstance(leaf, Tensor | np.ndarray):
-            tensor = torch.as_tensor(leaf)
-            digest.update(repr([*tensor.shape] if tensor.is_floating_point() else tensor.tolist()).encode())
+        if isinstance(leaf, Tensor | NumpyValue):
+            values = [*leaf.shape] if _is_floating_point(leaf) else leaf.tolist()
+            digest.update(repr(values).encode(errors="replace"))
         elif hasattr(leaf, "tobytes"):
             digest.update(leaf.tobytes())
         elif isinstance(leaf, str | bytes | int | list):

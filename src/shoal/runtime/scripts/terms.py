@@ -23,6 +23,9 @@ BASE_MODEL = "the base model"
 """Its value is a name and some weights. Only the weights are compared, since a copy may be in any folder."""
 ROUNDING = 2**-7
 """Weights may differ by this fraction, as they do between bfloat16 and float32."""
+DATA_NUMBERS = "a number in the data"
+DATA_TOLERANCE = 0.05
+"""They may differ by this fraction of the largest, since libraries resize images and compute features differently."""
 MOST_BYTES = 1 << 24
 SHOWN = 60
 """Of a longer text, so many characters from the first difference on are shown."""
@@ -68,6 +71,9 @@ def _difference(name: str, own: Any, other: Any) -> tuple[str, str] | None:
         if _are_close(own[1:], other[1:]):
             return None
         return repr(own[0]), "other weights under that name" if own[:1] == other[:1] else repr(next(iter(other), None))
+    if name == DATA_NUMBERS and _are_numbers(own) and _are_numbers(other) and len(own) == len(other):
+        limit = DATA_TOLERANCE * max(map(abs, own), default=0.0)
+        return next(((f"{a:.4g}", f"{b:.4g}") for a, b in zip(own, other, strict=True) if abs(a - b) > limit), None)
     if own == other:
         return None
     if isinstance(own, list) and isinstance(other, list) and len(json.dumps(own)) > SHOWN:
@@ -84,7 +90,11 @@ def _shown(value: Any) -> str:
     return "none" if value is None else repr(value)
 
 
+def _are_numbers(values: Any) -> bool:
+    return isinstance(values, list) and all(isinstance(value, int | float) for value in values)
+
+
 def _are_close(own: Sequence[Any], other: Sequence[Any]) -> bool:
-    if len(own) != len(other) or not all(isinstance(value, int | float) for value in other):
+    if len(own) != len(other) or not _are_numbers(other):
         return False
     return all(math.isclose(a, b, rel_tol=ROUNDING, abs_tol=1e-6) for a, b in zip(own, other, strict=True))
