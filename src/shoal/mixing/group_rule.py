@@ -50,8 +50,12 @@ def effective_members(shares: Collection[float]) -> float:
     return sum(shares) ** 2 / sum(share * share for share in shares)
 
 
-def outer_momentum(*, members: float, period: int, rounds: float) -> float:
-    """For a group of so many `effective_members`, in a run with so many `rounds` of `period` local steps."""
+def outer_momentum(*, members: int, period: int, rounds: float) -> float:
+    """For a group of so many `members`, in a run with so many `rounds` of `period` local steps.
+
+    Their shares do not matter: over the samples of a batch, the root mean square of the members' gains is always that
+    of equal shares.
+    """
     memory = gain(members) * max(1.0, sqrt(period / DRIFT_STEPS))
     return round(1 - 1 / max(1.0, min(memory, sqrt(rounds), LONGEST_MEMORY)), 2)
 

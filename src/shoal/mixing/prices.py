@@ -15,7 +15,7 @@ from shoal.mixing._lookups import lookup_bytes, sends_head_early
 from shoal.mixing._spares import window_of
 from shoal.mixing.agreed import OVERLAP
 from shoal.mixing.group_links import Group, Network, Sizes
-from shoal.mixing.group_rule import SMALLEST_GROUP, effective_members, outer_momentum
+from shoal.mixing.group_rule import SMALLEST_GROUP, outer_momentum
 from shoal.mixing.loss_costs import CODECS, steps_per_exact_step
 from shoal.utils.text import plural
 
@@ -257,7 +257,7 @@ def _streamed(fixed: Mapping[str, Any], group: Group, steps: float | None) -> It
     hops = fixed.get("hops", 2)
     is_large = heads.count >= SMALLEST_GROUP and hops == 2
     owners = fixed.get("owners", heads.owners if is_large else {})
-    members = effective_members(group.shares)
+    members = len(group.shares)
     for period in [fixed["period"]] if fixed.get("period") else PERIODS:
         momentum = 0.0
         if is_large and steps is not None:

@@ -20,18 +20,19 @@ pytestmark = pytest.mark.system
 FRIEND = "friend-1"
 
 
-def decided(members, card="T4", *settings, uplinks=None, noise=0.0, seed=0, previous=None):
-    """`uplinks`: member → its uplink, as a share of the usual one."""
+def decided(members, card="T4", *settings, uplinks=None, speeds=None, noise=0.0, seed=0, previous=None):
+    """`uplinks`, `speeds`: member → its own, as a share of the usual one."""
     job = crowds.job_of(Crowd(members=members, settings=settings))
     random = Random(seed)
     peers = sorted(device_names(members))
-    cost = PassCost(sample_s=BATCH_S[card] / BATCH, least_s=LEAST_PASS_S, micro=BATCH)
 
     def noisy(value):
         return value * random.uniform(1 - noise, 1 + noise)
 
     def report(peer):
         uplink = UPLINK_BYTES_PER_S * (uplinks or {}).get(peer, 1.0)
+        sample_s = BATCH_S[card] / BATCH / (speeds or {}).get(peer, 1.0)
+        cost = PassCost(sample_s=sample_s, least_s=LEAST_PASS_S, micro=BATCH)
         return MemberReport(
             held=MemberState(met=(0,) * crowds.BUCKETS),
             compute=Compute(machine=peer, speed=noisy(cost.speed), pass_cost=cost, micro=BATCH),
@@ -98,6 +99,13 @@ def test_an_optimizer_that_the_rule_does_not_suit_keeps_its_settings():
 def test_options_that_the_job_sets_are_kept():
     choice = decided(8, "T4", "mixing.period=12", "mixing.momentum=0.25").order.choice
     assert choice.options == {"period": 12, "momentum": 0.25}
+
+
+def test_unequal_members_get_the_outer_momentum_of_as_many_equal_ones():
+    unequal = decided(4, "T4", "mixing.period=4", speeds={HOST: 5.0}).order.choice
+    equal = decided(4, "T4", "mixing.period=4").order.choice
+    assert sorted(unequal.shares.values()) == [1, 1, 1, 5]
+    assert unequal.options["momentum"] == equal.options["momentum"] == 0.42
 
 
 def test_chunks_follow_the_uplinks():
