@@ -114,7 +114,7 @@ def _torch(machine: Machine) -> Finding:
     if version < OLDEST_TORCH_FOR_SCRIPTS:
         return fail("torch", f"{text}: Shoal needs {oldest} or newer", upgrade)
     if version < OLDEST_TORCH:
-        return warn("torch", f"{text}: all but shoal.share needs {oldest} or newer", upgrade)
+        return warn("torch", f"{text}: enough for shoal.share, but the commands need {oldest} or newer", upgrade)
     if version > NEWEST_TESTED_TORCH:
         return note("torch", f"{text}: newer than {newest}, the newest that Shoal was tested with")
     return ok("torch", text)
