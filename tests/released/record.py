@@ -1,7 +1,7 @@
 """Writes what a release does into the files that the tests of this folder compare with.
 
-The releases are commits bc442e9, 4182ea3, f373017b, a50665bc and 81679313. To record with one, check it out and put
-it in front::
+The releases are commits bc442e9, 4182ea3, f373017b, a50665bc, 81679313 and d72f893e. To record with one, check it
+out and put it in front::
 
     git worktree add ../released bc442e9
     PYTHONPATH=../released/src python tests/released/record.py digests    # or plans, stored

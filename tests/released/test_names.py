@@ -22,7 +22,7 @@ from shoal.errors import UserError
 Names = dict[str, dict[str, list[str]]]
 
 
-@pytest.fixture(params=["bc442e9", "4182ea3", "f373017b", "a50665bc", "81679313"])
+@pytest.fixture(params=["bc442e9", "4182ea3", "f373017b", "a50665bc", "81679313", "d72f893e"])
 def recorded(request: pytest.FixtureRequest) -> Names:
     return json.loads((runs.HERE / "promised" / f"{request.param}.json").read_text())
 
