@@ -165,6 +165,36 @@ def test_folder_of_records_and_notes_gives_both_commands(readings, guess):
     assert guess("llama", "all")["data.source"] == "records"
 
 
+def write_sources(suffix):
+    Path("code/src").mkdir(parents=True)
+    Path("code/README.md").write_text(PROSE)
+    for number in range(5):
+        Path(f"code/src/{number}{suffix}").write_text(PROSE * (50 + number), "utf-16" if number % 2 else "utf-8")
+
+
+@pytest.mark.parametrize("suffix", [".js", ""])
+def test_source_files_of_any_language_beside_a_table_give_both_commands(readings, suffix):
+    write_sources(suffix)
+    saved("code/pairs.csv", QUESTIONS)
+    records, text = readings("llama", "code")
+    assert (records["data.source"], records["data.files"]) == ("records", ["code/pairs.csv"])
+    assert text["data.files"] == (["code/**/*.js"] if suffix else [f"code/src/{number}" for number in range(5)])
+
+
+def test_settings_of_a_project_are_not_its_records(guess):
+    write_sources(".java")
+    Path("code/package.json").write_text('{"name": "cod", "private": true}')
+    assert guess("llama", "code")["data.source"] == "files"
+
+
+def test_script_and_checksums_beside_records_are_not_their_text(guess):
+    saved("all/pairs.jsonl", QUESTIONS * 20)
+    for name in ("download.sh", "SHA256SUMS", "dataset.yaml"):
+        Path("all", name).write_text("cod")
+    Path("all/index.faiss").write_bytes(bytes(range(256)) * 100)
+    assert guess("llama", "all")["data.source"] == "records"
+
+
 def test_files_that_suit_different_tasks_give_a_command_each(readings):
     saved("intents/train.csv", FILMS)
     Path("intents/categories.json").write_text('["fine", "dull"]')

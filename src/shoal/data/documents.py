@@ -114,6 +114,17 @@ def find(files: Sequence[Path], encoding: str | None = None) -> Found:
     return Found(documents=list(found.values()), no_text=no_text, damaged=damaged, copies=copies)
 
 
+def looks_like_text(path: Path) -> bool:
+    """Whether the file begins with text, in any encoding. False if it is empty or cannot be read."""
+    try:
+        with compressed.opened(path) as file:
+            head = file.read(_HEAD)
+    except (OSError, UserError):
+        return False
+    codec, skip = next(_candidates(head, None))
+    return len(head) > skip and not head.startswith(b"%PDF-") and _is_text(head[skip:].decode(codec, "replace"))
+
+
 def problems(files: Sequence[Path], found: Found) -> list[tuple[Path, str]]:
     """The files with content that gave no document, each with the reason."""
     groups = {"not text": found.no_text, "a copy of another": found.copies}

@@ -1,7 +1,8 @@
-"""Files that people have, and that Shoal does not read: what they are, and how to convert them."""
+"""What the name of a file tells: that it only accompanies the data, or that Shoal does not read its format."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from shoal.errors import UserError
@@ -18,6 +19,21 @@ _KINDS = {
     (".db", ".sqlite", ".sqlite3"): ("a database", "export the table as CSV"),
     (".wav", ".mp3", ".flac", ".ogg", ".m4a", ".mp4"): ("a recording", "Shoal trains on text and images"),
 }
+_ABOUT_THE_DATA = re.compile(
+    r"readme|licen[cs]e|copying|notice|citation|changelog|authors|requirements|(md5|sha\d+|check)sums?\b", re.IGNORECASE
+)
+_BOOKKEEPING = (".toml", ".yaml", ".yml", ".ini", ".cfg", ".lock", ".dvc", ".crc", ".md5", ".sha1", ".sha256")
+_SETTINGS = re.compile(r"(package(-lock)?|composer|[jt]sconfig(\..+)?|.+\.config)\.json")
+
+
+def is_auxiliary(path: Path) -> bool:
+    """Whether the file is a README, a licence, a checksum, a program's settings or the like."""
+    return bool(_ABOUT_THE_DATA.match(path.name)) or path.suffix.lower() in _BOOKKEEPING or is_settings(path)
+
+
+def is_settings(path: Path) -> bool:
+    """Whether the file is the JSON of a well-known build tool, which could be mistaken for records."""
+    return _SETTINGS.fullmatch(path.name) is not None
 
 
 def refuse_known_kind(path: Path, key: str) -> None:

@@ -5,15 +5,17 @@ from __future__ import annotations
 import glob
 import os
 import re
+import warnings
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from pathlib import Path
 
-from shoal.data import formats
+from shoal.data import formats, ignored_folders
 from shoal.data.accounting import Accounting
+from shoal.data.file_kinds import is_auxiliary
 from shoal.data.formats import workbook
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
 
 SPLIT_NAMES = {
     "train": {"train", "training"},
@@ -67,7 +69,13 @@ class Splits:
 
 
 def find_splits(
-    files: Sequence[str], validation: Sequence[str] | None, base: Path, *, held_out: float, records: bool = True
+    files: Sequence[str],
+    validation: Sequence[str] | None,
+    base: Path,
+    *,
+    held_out: float,
+    records: bool = True,
+    ignoring: bool = False,
 ) -> Splits:
     """The files that the patterns of ``data.files`` and ``data.validation`` name.
 
@@ -77,12 +85,19 @@ def find_splits(
     Args:
         records: the files hold records. Plain texts have splits only if every file belongs to one, because source code
             has files named ``train.py`` and ``test.py``.
+        ignoring: as for `find_files`.
+
+    Warns:
+        Notice: folders are ignored.
 
     Raises:
         UserError: a pattern matches no file, or no file is left for training.
     """
-    found = find_files(files, base)
-    held = find_files(validation, base, key="data.validation") if validation else []
+    found, ignored = search(files, base, ignoring=ignoring)
+    if ignored:
+        text = f"data: left out {ignored_folders.describe(ignored, base)}; name a folder to read it"
+        warnings.warn(text, Notice, stacklevel=2)
+    held = find_files(validation, base, key="data.validation", ignoring=ignoring) if validation else []
     apart = set(held)
     train = [path for path in found if path not in apart]
     if not train:
@@ -116,19 +131,30 @@ def _spare_workbooks(paths: Sequence[Path], named: Collection[Path]) -> dict[Pat
     return {path: "a workbook beside other records; name it to read it" for path in workbooks if path not in named}
 
 
-def find_files(patterns: Sequence[str], base: Path, *, key: str = "data.files") -> list[Path]:
+def find_files(patterns: Sequence[str], base: Path, *, key: str = "data.files", ignoring: bool = False) -> list[Path]:
     """The files that `patterns` name, relative to `base`; ``**`` matches any folders.
 
     Patterns keep their order, each pattern's files are sorted, and duplicates are removed. An existing file name is
     taken literally, and a folder means all files below it. Files in run folders and Spark's bookkeeping files are
     ignored unless nothing else matches.
 
+    Args:
+        ignoring: so are the folders of `shoal.data.ignored_folders`, unless a pattern names them.
+
     Raises:
         UserError: no patterns, or one that matches no file.
     """
+    return search(patterns, base, key=key, ignoring=ignoring)[0]
+
+
+def search(
+    patterns: Sequence[str], base: Path, *, key: str = "data.files", ignoring: bool
+) -> tuple[list[Path], dict[Path, str]]:
+    """The result of `find_files`, and the folders that `ignoring` has left out, each with the reason."""
     if not patterns:
         raise UserError("no files are named", key=key, hint='write e.g. files = ["texts/**/*.txt"]')
     found: dict[str, str] = {}
+    ignored = dict[Path, str]()
     place, left_behind = lru_cache(_real), lru_cache(_is_in_run)  # computed per folder, not per file
     for pattern in patterns:
         wanted = _literal(os.path.expanduser(pattern), base)
@@ -141,10 +167,38 @@ def find_files(patterns: Sequence[str], base: Path, *, key: str = "data.files") 
             hint = f"paths are relative to {base}"
             raise UserError("no file matches", key=key, value=pattern, hint=hint)
         data = [path for path in paths if not left_behind(os.path.dirname(path))] or paths
+        if ignoring:
+            data = _outside_ignored_folders(data, _named_folder(pattern, base), ignored)
         for path in sorted(data, key=lambda path: path.split(os.sep)):
             resolved = _resolved(path, place)
             found.setdefault(os.path.realpath(path) if os.path.islink(path) else resolved, resolved)
-    return [Path(path) for path in found.values()]
+    files = [Path(path) for path in found.values()]
+    if ignored:  # another pattern may name one
+        read = {above for folder in {path.parent for path in files} for above in (folder, *folder.parents)}
+        ignored = {folder: reason for folder, reason in ignored.items() if folder.resolve() not in read}
+    return files, ignored
+
+
+def _named_folder(pattern: str, base: Path) -> Path:
+    """The deepest folder that `pattern` names without a wildcard."""
+    path = Path(os.path.abspath(base / os.path.expanduser(pattern)))
+    return next(folder for folder in (path, *path.parents) if os.path.isdir(folder))
+
+
+def _outside_ignored_folders(paths: list[str], root: Path, reasons: dict[Path, str]) -> list[str]:
+    """Those of `paths` that no ignored folder holds. The folders are added to `reasons`.
+
+    If no data would remain, it is in a folder that Git ignores.
+    """
+    folders = {name: Path(os.path.abspath(name)) for name in {*map(os.path.dirname, paths)}}
+    for as_git in (True, False):
+        ignored = ignored_folders.IgnoredFolders(root, as_git=as_git)
+        left_out = {name for name, folder in folders.items() if folder in ignored}
+        kept = [path for path in paths if os.path.dirname(path) not in left_out]
+        if kept and not (as_git and all(is_auxiliary(Path(path)) for path in kept)):
+            reasons.update(ignored.reasons)
+            return kept
+    return paths
 
 
 def _real(path: str) -> str:

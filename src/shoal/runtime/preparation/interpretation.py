@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -20,24 +20,22 @@ from shoal.data.content import plain
 from shoal.data.formats import columnar
 from shoal.data.records import Forms, Rules
 from shoal.data.records.names import ANSWERS, PROMPTS, SYSTEMS, preference_pair
-from shoal.data.splits import find_files, find_splits
+from shoal.data.splits import find_splits
 from shoal.data.tasks import fields
 from shoal.data.tasks.fields import Records
-from shoal.data.tasks.image_folders import FORMATS as IMAGE_FORMATS
 from shoal.data.tasks.image_folders import are_splits, find_images, repeated_subfolders
 from shoal.data.tokenizer import has_tokenizer
 from shoal.errors import UserError
 from shoal.job import Job, published
 from shoal.job.model import NEXT_TOKEN
 from shoal.runtime.preparation import model_kinds
+from shoal.runtime.preparation.data_contents import Contents, patterns_for, shown
 from shoal.utils import toml
 from shoal.utils.system import command_line
 from shoal.utils.text import plural
 
 COMPARED_FILES = 16
 """Files whose fields are compared. Files whose names differ only in numbers count as one."""
-_TEXT_SUFFIXES = (".txt", ".md", ".rst", ".py")
-_ABOUT_THE_DATA = re.compile("readme|licen[cs]e|copying|notice|citation|changelog|authors|requirements", re.IGNORECASE)
 _OTHER_ANSWERS = ("summary", "translation", "reply")
 
 Choices = dict[str, tuple[Any, str]]
@@ -70,7 +68,7 @@ class Invocation:
 
 
 @dataclass(frozen=True, slots=True)
-class _File:
+class SampledFile:
     """A file of records, with the first of them."""
 
     path: Path
@@ -78,7 +76,7 @@ class _File:
 
     @property
     def name(self) -> str:
-        return _shown(self.path)
+        return shown(self.path)
 
     @property
     def filled(self) -> list[str]:
@@ -123,12 +121,7 @@ def interpret(job: Job, invocation: Invocation, *, source: str | None) -> Choice
     return choices | {"model.task": (task, "")}
 
 
-def _shown(path: Path) -> str:
-    here = Path.cwd()
-    return str(path.relative_to(here) if path.is_relative_to(here) else path)
-
-
-def _ambiguous(problem: str, readings: Mapping[str, str], *, key: str = "DATA") -> UserError:
+def ambiguous(problem: str, readings: Mapping[str, str], *, key: str = "DATA") -> UserError:
     """The error that lists a command for each purpose in `readings`."""
     hint = "; ".join(f"to {purpose}, type `{command}`" for purpose, command in readings.items())
     return UserError(problem, key=key, hint=hint)
@@ -138,30 +131,44 @@ def _ambiguous(problem: str, readings: Mapping[str, str], *, key: str = "DATA") 
 
 
 def _source(job: Job, invocation: Invocation, saved: str) -> tuple[str, str]:
-    paths = find_files(job.data.files, Path.cwd(), key="DATA")
-    images = [path for path in paths if path.suffix.lower() in IMAGE_FORMATS]
-    tables = [path for path in paths if formats.reader(path) and not formats.is_metadata(path)]
-    texts = [path for path in paths if path.suffix.lower() in _TEXT_SUFFIXES and not _ABOUT_THE_DATA.match(path.name)]
+    contents = Contents.of(job.data.files)
+    images = contents.images
     takes_images = saved == "image-classification" or job.model.task == "image-classification"
-    if images and (takes_images or (_has_image_processor(job) and len(images) > max(len(tables), len(texts)))):
+    has_most_images = len(images) > max(len(contents.tables), len(contents.texts))
+    if images and (takes_images or (_has_image_processor(job) and has_most_images)):
         return "images", plural(len(images), "image")
     if takes_images:
         hint = "name a folder with a subfolder of images for each class"
         raise UserError("the model classifies images, and there are none", key="DATA", hint=hint)
-    if images and not tables and not texts:
+    if images and not contents.tables and not contents.texts:
         hint = 'name an image model, such as "microsoft/resnet-50"'
         raise UserError("these are images, and the model reads text", key="DATA", hint=hint)
-    if tables and (not texts or job.data.fields is not None):
-        return "records", f"{plural(len(tables), 'file')} of records"
-    usable = [file for file in _opened(tables, job) if _has_samples(file)]
+    if holds_records(job, contents, invocation.data, lambda data: invocation.command(data=data)):
+        return "records", f"{plural(len(contents.tables), 'file')} of records{contents.remark(left_out=False)}"
+    return "files", f"{plural(contents.text_count, 'file')} of plain text{contents.remark(left_out=False)}"
+
+
+def holds_records(job: Job, contents: Contents, data: Sequence[str], command: Callable[[Sequence[str]], str]) -> bool:
+    """Whether the records among the `contents` are to be learned, and not the plain text.
+
+    Args:
+        data: as the user has typed it.
+        command: the user's command with other data.
+
+    Raises:
+        UserError: either may be meant.
+    """
+    if contents.tables and (not contents.has_much_text or job.data.fields is not None):
+        return True
+    usable = [file for file in opened(contents.tables, job) if _has_samples(file)]
     if not usable:
-        return "files", f"{plural(len(paths) - len(images), 'file')} of plain text"
-    problem = f"it has records, such as {usable[0].name}, and plain text, such as {_shown(texts[0])}"
+        return False
+    problem = f"it has records, such as {usable[0].name}, and plain text, such as {shown(contents.texts[0])}"
     readings = {
-        "learn the records": invocation.command("--set", "data.source=records"),
-        "learn the text": invocation.command(data=_patterns(invocation.data, texts)),
+        "learn the records": command(patterns_for(data, contents.tables)),
+        "learn the text": command(patterns_for(data, contents.texts)),
     }
-    raise _ambiguous(problem, readings)
+    raise ambiguous(problem, readings)
 
 
 def reads_images(job: Job) -> bool:
@@ -175,19 +182,7 @@ def _has_image_processor(job: Job) -> bool:
     return (published.model_folder(job) / "preprocessor_config.json").is_file()
 
 
-def _patterns(data: Sequence[str], texts: Sequence[Path]) -> list[str]:
-    """Names and globs for the `texts` among `data`."""
-    patterns = list[str]()
-    for name in data:
-        inside = {*find_files([name], Path.cwd())} & {*texts}
-        if Path(name).is_dir():
-            patterns += [str(Path(name, "**", f"*{suffix}")) for suffix in sorted({path.suffix for path in inside})]
-        else:
-            patterns += sorted(_shown(path) for path in inside)
-    return patterns
-
-
-def _has_samples(file: _File) -> bool:
+def _has_samples(file: SampledFile) -> bool:
     """Whether the file is a dataset, as opposed to the settings of a program."""
     if fields.has_labels(file.records, None, encoder=True) or fields.has_preferences(file.records, None):
         return True
@@ -212,7 +207,7 @@ def _check_image_folders(job: Job, invocation: Invocation) -> None:
             f"predict {_listed(inner)}": invocation.command(data=folders),
             f"predict {_listed(outer)}": invocation.command("--set", f"data.labels={toml.inline(outer)}"),
         }
-        raise _ambiguous(problem, readings)
+        raise ambiguous(problem, readings)
 
 
 def _refuse_images_without_classes(job: Job) -> None:
@@ -228,7 +223,7 @@ def _refuse_images_without_classes(job: Job) -> None:
         return
     problem = f"the images are in {_listed(classes)}, and not in a folder for each class"
     if tables:
-        problem += f"; labels in a table such as {_shown(table or tables[0])} are not read"
+        problem += f"; labels in a table such as {shown(table or tables[0])} are not read"
     hint = "move each image into a subfolder that is named after its class; if these are classes, set data.labels"
     raise UserError(problem, key="DATA", hint=hint)
 
@@ -251,29 +246,29 @@ def _listed(names: Sequence[str]) -> str:
 # -------------------------------------------------------------------------------------------------------------- task
 
 
-def _record_files(job: Job) -> list[_File]:
+def _record_files(job: Job) -> list[SampledFile]:
     paths = find_splits(job.data.files, job.data.validation, job.base, held_out=0.0).train
-    return _opened([path for path in paths if formats.reader(path) and not formats.is_metadata(path)], job)
+    return opened([path for path in paths if formats.reader(path) and not formats.is_metadata(path)], job)
 
 
-def _opened(paths: Sequence[Path], job: Job) -> list[_File]:
+def opened(paths: Sequence[Path], job: Job) -> list[SampledFile]:
     """Those of the first few unlike files that have records."""
     unlike = dict[str, Path]()
     for path in paths:
         unlike.setdefault(re.sub(r"\d+", "", path.name), path)
     compared = [*unlike.values()][:COMPARED_FILES]
-    files = [_File(path, fields.first_records_in([path], job.data.encoding)) for path in compared]
+    files = [SampledFile(path, fields.first_records_in([path], job.data.encoding)) for path in compared]
     return [file for file in files if file.records]
 
 
-def _task(job: Job, invocation: Invocation, saved: str, files: Sequence[_File]) -> str:
-    by_task = dict[str, _File]()
+def _task(job: Job, invocation: Invocation, saved: str, files: Sequence[SampledFile]) -> str:
+    by_task = dict[str, SampledFile]()
     for file in files:
         by_task.setdefault(suggested_task(saved, file.records, job.data.fields), file)
     if len(by_task) > 1:
         problem = f"{' and '.join(file.name for file in by_task.values())} suit different tasks"
         readings = {f'train for "{task}"': invocation.command(data=[file.name]) for task, file in by_task.items()}
-        raise _ambiguous(problem, readings)
+        raise ambiguous(problem, readings)
     (task,) = by_task
     purpose = model_kinds.other_purpose(published.configuration(job), published.model_folder(job))
     if purpose is not None and not _classifies_texts(task, files[0], job.data.fields):
@@ -282,7 +277,7 @@ def _task(job: Job, invocation: Invocation, saved: str, files: Sequence[_File]) 
     return task
 
 
-def _classifies_texts(task: str, file: _File, given: Sequence[str] | None) -> bool:
+def _classifies_texts(task: str, file: SampledFile, given: Sequence[str] | None) -> bool:
     """Whether the records have one label each, and not one for every token."""
     if task != "classification":
         return False
@@ -293,7 +288,7 @@ def _classifies_texts(task: str, file: _File, given: Sequence[str] | None) -> bo
     return not any(isinstance(record.get(label), list | dict) for record in file.records)
 
 
-def _class_names(job: Job, invocation: Invocation, file: _File) -> Choices:
+def _class_names(job: Job, invocation: Invocation, file: SampledFile) -> Choices:
     label = fields.labelled_fields(file.records, file.path.name, job.data.fields)[-1]
     names = invocation.class_names.get(label) or columnar.class_names(file.path, label)
     return {"data.labels": ([*names], f'the names of the numbers in "{label}"')} if names and len(names) > 1 else {}
@@ -302,7 +297,7 @@ def _class_names(job: Job, invocation: Invocation, file: _File) -> Choices:
 # ------------------------------------------------------------------------------------------------------------ fields
 
 
-def _fields(job: Job, invocation: Invocation, task: str, files: Sequence[_File]) -> Choices:
+def _fields(job: Job, invocation: Invocation, task: str, files: Sequence[SampledFile]) -> Choices:
     """``data.fields``, if a file has an answer that its names alone would leave out."""
     forms = [_form(job, invocation, task, file) for file in files]
     for file, form in zip(files, forms, strict=True):
@@ -310,12 +305,12 @@ def _fields(job: Job, invocation: Invocation, task: str, files: Sequence[_File])
             continue
         if others := [other for other in files if not {*form} <= {*other.filled}]:
             readings = {f"learn {each.name}": invocation.command(data=[each.name]) for each in (file, others[0])}
-            raise _ambiguous(f"{file.name} and {others[0].name} have different fields", readings)
+            raise ambiguous(f"{file.name} and {others[0].name} have different fields", readings)
         return {"data.fields": (form, "the prompt, and then the answer that is learned")}
     return {}
 
 
-def _form(job: Job, invocation: Invocation, task: str, file: _File) -> list[str] | None:
+def _form(job: Job, invocation: Invocation, task: str, file: SampledFile) -> list[str] | None:
     """The fields to read in `file`; None if they are recognised by themselves."""
     known_pair = None if task == "masked-lm" else fields.source_and_target(file.records)
     if known_pair is not None and task == "seq2seq":
@@ -343,7 +338,7 @@ def _form(job: Job, invocation: Invocation, task: str, file: _File) -> list[str]
     return _with_target(job, invocation, task, file, text=form[0], answers=answers)
 
 
-def _has_answers_inside(forms: Forms, file: _File) -> bool:
+def _has_answers_inside(forms: Forms, file: SampledFile) -> bool:
     """Whether the records are conversations with something to learn."""
     try:
         samples = [forms.read(record).sample for record in file.records]
@@ -353,7 +348,7 @@ def _has_answers_inside(forms: Forms, file: _File) -> bool:
 
 
 def _with_target(
-    job: Job, invocation: Invocation, task: str, file: _File, *, text: str, answers: Sequence[str]
+    job: Job, invocation: Invocation, task: str, file: SampledFile, *, text: str, answers: Sequence[str]
 ) -> list[str] | None:
     """The fields of records that have the single field `text` beside possible targets."""
     is_task_given = job.model.task != "auto"
@@ -371,17 +366,17 @@ def _with_target(
         f"predict {_listed(targets[:1])}": invocation.with_fields([text, targets[0]], "--task", "classification"),
         f"learn only {_listed([text])}": invocation.with_fields([text]),
     }
-    raise _ambiguous(f"{file.name} has {_listed(targets[:1])}, which would be ignored", readings, key="data.fields")
+    raise ambiguous(f"{file.name} has {_listed(targets[:1])}, which would be ignored", readings, key="data.fields")
 
 
-def _several_forms(invocation: Invocation, file: _File, forms: Sequence[Sequence[str]]) -> UserError:
+def _several_forms(invocation: Invocation, file: SampledFile, forms: Sequence[Sequence[str]]) -> UserError:
     readings = {f"learn {_listed(form[-1:])} after {_listed(form[:-1])}": form for form in forms if len(form) > 1}
     readings |= {f"learn {_listed(form)}": form for form in forms if len(form) == 1}
     commands = {purpose: invocation.with_fields(form) for purpose, form in readings.items()}
-    return _ambiguous(f"it is not clear which fields of {file.name} to train on", commands, key="data.fields")
+    return ambiguous(f"it is not clear which fields of {file.name} to train on", commands, key="data.fields")
 
 
-def _with_commands(error: UserError, invocation: Invocation, file: _File) -> UserError:
+def _with_commands(error: UserError, invocation: Invocation, file: SampledFile) -> UserError:
     """`error` about fields with unknown names, with a command for each reading if there are few."""
     texts = fields.text_fields(file.records)
     if len(texts) == 1:
