@@ -201,8 +201,8 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
             model = compact(model, adapt.frozen, legacy=job.model.kernels == "legacy")
     if job.model.local.wanted:
         _make_heads(job, corpus, model)
-    fused = job.model.pretrained is not None and job.model.kernels == "lean" and not may_slice(job)
-    lean.apply(model, fused=fused and not kernels.are_plain(), labelled=labelled)
+    fused = job.model.has_lean_kernels and not may_slice(job) and not kernels.are_plain()
+    lean.apply(model, fused=fused, labelled=labelled, fastest=job.model.kernels == "fused")
     return model
 
 

@@ -226,7 +226,7 @@ def capture_operators(job: Job, loaded: LoadedJob) -> Captured:
 
 
 def _preference(job: Job) -> Preference:
-    """Published models are planned by modules, which is quick, unless the planner looks inside layers."""
+    """Models of transformers are planned by modules, which is quick, unless the planner looks inside layers."""
     if job.plan.execution != "auto":
         return "only modules" if job.plan.execution == "modules" else "only operators"
     if load_task(job).makes_batches:  # an operator graph cannot generate
@@ -234,7 +234,7 @@ def _preference(job: Job) -> Preference:
     known = job.plan.name in registry.names("planners")
     if not known or getattr(registry.load("planners", job.plan.name), "cuts_inside_layers", False):
         return "operators"
-    return "any" if job.model.pretrained is None else "modules"
+    return "modules" if job.model.uses_transformers else "any"
 
 
 def _graph_key(job: Job, loaded: LoadedJob, purpose: str) -> str:

@@ -38,6 +38,9 @@ from shoal.utils.units import FILE, WrongValueError
 
 T = TypeVar("T", bound=BaseModel)
 
+FUSED_PASS_TOKENS = 4096
+"""The least tokens of a default micro-batch under ``model.kernels = "fused"``."""
+
 
 class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
     """What to train, how, and for how long."""
@@ -107,6 +110,15 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
         if not is_private(data) or not isinstance(mixing, dict):
             return given
         return {**given, "mixing": {"name": "federated", **mixing}}
+
+    @model_validator(mode="after")
+    def _default_micro(self) -> Job:
+        """Fill a pass with short windows. The key stays unset, so planners may lower it."""
+        batch = self.batch
+        if self.model.kernels == "fused" and "micro" not in batch.model_fields_set:
+            micro = max(batch.micro, min(batch.size, FUSED_PASS_TOKENS // self.data.sequence))
+            vars(self)["batch"] = batch.model_construct(batch.model_fields_set, **{**dict(batch), "micro": micro})
+        return self
 
     @model_validator(mode="after")
     def _data_stays_private(self) -> Job:

@@ -14,6 +14,7 @@ from shoal.utils.units import WrongValueError
 GPT = "shoal.models.gpt:GPT"
 PRETRAINED = "shoal.models.hugging_face:pretrained"
 """The default factory when ``model.pretrained`` is set."""
+_PRETRAINING = "shoal.models.pretraining:qwen3"
 CLIP = "shoal.models.clip:classifier"
 CLIP_LOSS = "shoal.models.clip:loss"
 NEXT_TOKEN = "shoal.models.losses:next_token"
@@ -179,10 +180,12 @@ class Model(Table):
         gt=0,
         description='For task = "dpo": how strongly the model is tied to the reference. Raise it if answers degrade.',
     )
-    kernels: Literal["lean", "plain", "legacy"] = Field(
+    kernels: Literal["lean", "fused", "plain", "legacy"] = Field(
         default="lean",
         description='Operators of a pretrained model. "lean" uses fused ones that need less memory; "plain" uses the'
-        ' model\'s own; "legacy" also leaves experts unquantised, as runs stored by earlier versions require.',
+        ' model\'s own; "legacy" also leaves experts unquantised, as runs stored by earlier versions require.'
+        ' "fused" is for training all weights, also of a transformers model that a factory builds: it prefers speed to'
+        " memory, keeps more activations in 16 bits, and starts from larger micro-batches of short windows.",
     )
     share_prefixes: bool = Field(
         default=True,
@@ -196,6 +199,16 @@ class Model(Table):
     )
     adapt: Adapt = Field(default_factory=Adapt)
     local: Local = Field(default_factory=Local)
+
+    @property
+    def has_lean_kernels(self) -> bool:
+        """Whether the model gets the operators of `shoal.models.lean`."""
+        return self.kernels == "fused" or (self.kernels == "lean" and self.pretrained is not None)
+
+    @property
+    def uses_transformers(self) -> bool:
+        """Whether the model is known to come from transformers, which decides how it is planned and loaded."""
+        return self.pretrained is not None or self.kernels == "fused" or self.factory == _PRETRAINING
 
     @field_validator("task", mode="before")
     @classmethod

@@ -223,7 +223,7 @@ def _measured(
             most_flops=loaded.most_flops,
             largest=_largest_id(loaded),
             large_apart=not is_miniature(loaded.model),
-            shorten=job.model.pretrained is not None,
+            shorten=job.model.uses_transformers,
             **how,
         )
 

@@ -106,7 +106,7 @@ def overhead_of(job: Job, cluster: Cluster, model: nn.Module, mapped_share: floa
     reading_bytes = max(p.numel() * p.element_size() for p in model.parameters())
     has_cpus = any(device.kind == "cpu" for device in cluster.devices)
     return Overhead(
-        process_bytes=TORCH_BYTES + (TRANSFORMERS_BYTES if job.model.pretrained is not None else 0.0) + kernels,
+        process_bytes=TORCH_BYTES + (TRANSFORMERS_BYTES if job.model.uses_transformers else 0.0) + kernels,
         context_bytes=CONTEXT_BYTES,
         driver_bytes=DRIVER_BYTES,
         slack=cpu_slack if has_cpus else GPU_SLACK,

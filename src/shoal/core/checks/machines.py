@@ -40,7 +40,7 @@ class DeviceTrial:
 
     def __init__(self, job: Job) -> None:
         adapt = job.model.adapt
-        self._fused = job.model.pretrained is not None and job.model.kernels == "lean"
+        self._fused = job.model.has_lean_kernels
         self._frozen: Kind | None = adapt.frozen if adapt.name == "lora" and adapt.frozen != "float32" else None
         self._trials: Trials | None = None
         self._on_cpu: dict[str, Result] = {}

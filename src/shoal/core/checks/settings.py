@@ -117,8 +117,7 @@ def _operators(job: Job) -> dict[str, bool]:
     config = published.configuration(job)
     dtype = config.get("dtype", config.get("torch_dtype"))
     halves = adapt.name == "lora" and adapt.frozen == "published" and dtype in ("bfloat16", "float16")
-    fused = job.model.pretrained is not None and job.model.kernels == "lean"
-    return {"fused": fused, "narrow": halves, "packed": _is_packed(job)}
+    return {"fused": job.model.has_lean_kernels, "narrow": halves, "packed": _is_packed(job)}
 
 
 def _refuse_unless_causal(job: Job, verdicts: Verdicts) -> None:

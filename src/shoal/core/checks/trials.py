@@ -47,6 +47,7 @@ class Trials:
     def __init__(self, job: Job) -> None:
         self._results: dict[bool, Result] = {}
         self._is_packed = bool(job.data.pack) and job.data.source in ("records", "tokens")
+        self._is_fastest = job.model.kernels == "fused"
         real, self._loss, self._data = architecture(job)
         build = partial(hugging_face.from_config, type(real))
         lengths = [t.shape[-1] for t in self._data or () if not t.is_floating_point() and t.dim() > 1]
@@ -207,7 +208,7 @@ class Trials:
                     mark_base_weight(weight)
                     weight.data = weight.data.bfloat16()
             model = compact(model, frozen)
-        lean.apply(model, fused=fused)
+        lean.apply(model, fused=fused, fastest=self._is_fastest)
         torch.default_generator.manual_seed(0)
         return model
 

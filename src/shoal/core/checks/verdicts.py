@@ -89,6 +89,7 @@ def _key(job: Job) -> str:
         mode="json", include={"factory": True, "args": True, "towers": True, "adapt": {"name", "targets", "routers"}}
     )
     described = [_versions(), published.configuration(job), model, task_of(job), job.data.sequence]
+    described.append(job.model.kernels == "fused")
     return hashlib.sha256(json.dumps(described, sort_keys=True, default=str).encode()).hexdigest()[:32]
 
 

@@ -8,19 +8,24 @@ from __future__ import annotations
 
 from torch import nn
 
-from shoal.models.lean import adapter, attention, gated, head, norm
+from shoal.models.lean import adapter, attention, gated, head, norm, rotary
 
 
-def apply(model: nn.Module, *, fused: bool = True, labelled: float = 1.0) -> None:
+def apply(model: nn.Module, *, fused: bool = True, labelled: float = 1.0, fastest: bool = False) -> None:
     """Change `model` in place.
 
     Args:
         fused: False only keeps attention on CUDA from storing its score matrices.
         labelled: the share of positions that the head is expected to compute, for planners.
+        fastest: with `fused`, prefer time to memory and precision, as suits training all weights from scratch. Under
+            autocast, norms and rotary embeddings then give 16 bits too.
     """
-    attention.install(model, by_segments=fused)
+    attention.install(model, by_segments=fused, by_windows=fused and fastest)
     if fused:
-        head.install(model, labelled)
+        head.install(model, labelled, in_one_pass=fastest and labelled == 1)
         for module in model.modules():
-            for kernel in (adapter, gated, norm):
-                kernel.install(module)
+            adapter.install(module)
+            gated.install(module)
+            norm.install(module, rounded=fastest)
+            if fastest:
+                rotary.install(module)

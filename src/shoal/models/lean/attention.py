@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from shoal.models.lean import causal
+from shoal.models.lean import causal, windows
 from shoal.models.lean._common import twin
 from shoal.models.stored import compute_dtype
 from shoal.models.swapping import swap
@@ -33,10 +33,11 @@ _LEAST_MEAN_LENGTH = 16
 """Minimum mean length of a window's samples. Below it, the extra calls cost more than the masked scores."""
 
 
-def install(model: nn.Module, *, by_segments: bool) -> None:
+def install(model: nn.Module, *, by_segments: bool, by_windows: bool = False) -> None:
     for module in model.modules():
         if "Attention" in type(module).__name__ and attention_implementation(getattr(module, "config", None)):
             module.shoal_segments = by_segments  # type: ignore[assignment]
+            module.shoal_windows = by_windows  # type: ignore[assignment]
             swap(module, _Substituting)
 
 
@@ -110,7 +111,7 @@ def _attend(
             return _by_segments(query, key, value, lengths, kwargs.get("scaling")), None
         mask = _additive(mask, compute_dtype(query))
     if by_segments and not special and mask is None and on_cpu and _is_causal(module, query, key, kwargs):
-        return _by_segments(query, key, value, [query.shape[2]] * len(query), kwargs.get("scaling")), None
+        return _by_windows(module, query, key, value, kwargs.get("scaling")), None
     groups = query.shape[1] // key.shape[1]
     if groups > 1 and mask is None and not shares_keys(query):
         key, value = (t.repeat_interleave(groups, 1) for t in (key, value))
@@ -130,6 +131,16 @@ def shares_keys(query: Tensor) -> bool:
     return not planning_for_gpu.get() and kernels.fuses_grouped_attention(
         query.device, compute_dtype(query), query.shape[-1]
     )
+
+
+def _by_windows(module: Any, query: Tensor, key: Tensor, value: Tensor, scale: float | None) -> Tensor:
+    """Causal attention within each row of the batch, on a CPU; [batch, tokens, heads, width]."""
+    dtype = compute_dtype(query)
+    tokens = query.shape[2]
+    if not getattr(module, "shoal_windows", False) or dtype == torch.float16 or tokens > windows.LONGEST:
+        return _by_segments(query, key, value, [tokens] * len(query), scale)
+    scale = query.shape[-1] ** -0.5 if scale is None else scale
+    return windows.attend(query.to(dtype), key.to(dtype), value.to(dtype), scale)
 
 
 def _by_segments(query: Tensor, key: Tensor, value: Tensor, lengths: list[int], scale: float | None) -> Tensor:

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from shoal.models import stored
 from shoal.models.lazy import LazyTensor
+from shoal.models.lean import trained_head
 from shoal.models.lean._common import is_plain_linear, weight_of
 from shoal.models.stored import accumulate, compute_dtype
 from shoal.models.swapping import swap
@@ -32,10 +33,11 @@ _LEAST_EXPONENT = -50.0
 """Smaller probabilities do not count in float32, and subnormal ones make a CPU's products many times slower."""
 
 
-def install(model: nn.Module, labelled: float) -> None:
+def install(model: nn.Module, labelled: float, *, in_one_pass: bool = False) -> None:
     head = _head_of(model)
     if head is not None and is_plain_linear(head) and not weight_of(head).flipped and weight_of(head).scale is None:
         head.shoal_labelled = labelled
+        head.shoal_in_one_pass = in_one_pass
         swap(head, _Deferring)
 
 
@@ -67,10 +69,13 @@ def _head_of(model: Any) -> Any:
 
 class _Deferring(nn.Module):
     shoal_deferring = False
+    shoal_in_one_pass = False
 
     def forward(self: Any, x: Tensor) -> Any:
         compute = partial(super().forward, x)
-        return Logits(x, self.weight, self.bias, compute, self.shoal_labelled) if self.shoal_deferring else compute()
+        if not self.shoal_deferring:
+            return compute()
+        return Logits(x, self.weight, self.bias, compute, self.shoal_labelled, in_one_pass=self.shoal_in_one_pass)
 
 
 @dataclass(frozen=True, eq=False)
@@ -82,6 +87,7 @@ class Logits(LazyTensor):
     Args:
         compute: computes the tensor with the model's own operators.
         labelled: the share of positions with a label, for a pass on fake tensors.
+        in_one_pass: use `shoal.models.lean.trained_head` where it applies.
     """
 
     hidden: Tensor
@@ -92,9 +98,13 @@ class Logits(LazyTensor):
     before: float = 1.0
     capped: bool = False
     after: float = 1.0
+    in_one_pass: bool = False
 
     def cross_entropy(self, targets: Tensor, ignore: int) -> Tensor:
         """The sum over all `targets` that are not `ignore`."""
+        is_plain = self.bias is None and self.before == 1 and not self.capped
+        if self.in_one_pass and is_plain and self.weight.requires_grad and torch.is_grad_enabled():
+            return trained_head.cross_entropy(self.hidden.flatten(0, -2), self.weight, targets.flatten(), ignore)
         return self._labelled_losses(targets, ignore, summed=True)[0]
 
     def token_losses(self, targets: Tensor, ignore: int) -> Tensor:

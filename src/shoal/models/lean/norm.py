@@ -18,7 +18,7 @@ from shoal.utils.kernels import has_fused_rms_norm, planning_for_gpu
 from shoal.utils.torch_private import own_parameters, unset_fake_temporarily
 
 
-def install(module: Any) -> None:
+def install(module: Any, *, rounded: bool = False) -> None:
     weight = own_parameters(module).get("weight")
     if not type(module).__name__.endswith("RMSNorm") or weight is None or weight.ndim != 1:
         return
@@ -27,7 +27,7 @@ def install(module: Any) -> None:
     offset = _offset(module, len(weight), eps) if alone and isinstance(eps, float) else None
     if offset is not None:
         module.shoal_norm = (eps, offset)
-        swap(module, _Fused)
+        swap(module, _Rounded if rounded else _Fused)
 
 
 def _offset(module: nn.Module, width: int, eps: float) -> float | None:
@@ -70,6 +70,25 @@ class _Fused(nn.Module):
         if shared:
             set_derivation(y, derivation if y.dtype == dtype else replace(derivation, cast=y.to(dtype)))
         return y
+
+
+class _Rounded(nn.Module):
+    """A norm whose output has the dtype of products, so the layers that read it share one copy. Only bfloat16 has the
+    range to hold the input and its squares too."""
+
+    def forward(self: Any, x: Tensor) -> Tensor:
+        if torch.compiler.is_exporting() or x.dtype == torch.float64:
+            return super().forward(x)
+        eps, offset = self.shoal_norm
+        dtype = compute_dtype(x)
+        inner = dtype if dtype == torch.bfloat16 else torch.float32
+        weight = (self.weight + offset if offset else self.weight).to(inner)
+        x = x.to(inner)
+        if torch.compiler.is_compiling() or has_fused_rms_norm(x.device):
+            with torch.autocast(x.device.type, enabled=False):
+                return _rms_norm(x, weight, eps).to(dtype)
+        outputs: Any = _Norm.apply(x, weight, eps, inner)
+        return outputs[0].to(dtype)
 
 
 def _rms_norm(x: Tensor, weight: Tensor, eps: float) -> Tensor:

@@ -68,7 +68,7 @@ def fitted(job: Job, plan: Plan, cluster: Cluster, *, longest_row: int = LONGEST
     """
     if plan.experts is not None:  # this machine's share of the experts is not known yet
         return plan
-    cluster = less_launcher(cluster, joined_launcher_bytes(pretrained=job.model.pretrained is not None))
+    cluster = less_launcher(cluster, joined_launcher_bytes(pretrained=job.model.uses_transformers))
     usable = heap.usable_bytes()
     if usable < math.inf and loading.inspect_job(job, lambda loaded: is_miniature(loaded.model)):
         usable -= TORCH_BYTES  # which the planner counts only for larger models

@@ -22,11 +22,11 @@ BEYOND_FLOAT16 = ("t5", "mt5", "umt5", "longt5", "gemma3")
 def with_precision(job: Job, cluster: Cluster, slots: Sequence[Slot]) -> Job:
     """`job` with the default precision for workers on `slots`, one per device of `cluster`, unless it sets one.
 
-    A pretrained model gets bfloat16 if every device has it natively. If all are GPUs, workers that hold the whole
+    A model of transformers gets bfloat16 if every device has it natively. If all are GPUs, workers that hold the whole
     model choose for themselves, which lets them change from float16 to float32. Stages get float16 if it suits the
     model.
     """
-    if "precision" in job.run.model_fields_set or job.model.pretrained is None:
+    if "precision" in job.run.model_fields_set or not job.model.uses_transformers:
         return job
     workers = [(device.kind, slot) for device, slot in zip(cluster.devices, slots, strict=True)]
     if all(_has_bfloat16(kind, slot) for kind, slot in workers):
@@ -50,7 +50,7 @@ def with_members_precision(job: Job) -> Job:
 
     A pool is planned in float32. That bounds the memory of 16-bit passes only if they keep no copies of weights.
     """
-    if "precision" in job.run.model_fields_set or job.model.pretrained is None or job.plan.profile is not None:
+    if "precision" in job.run.model_fields_set or not job.model.uses_transformers or job.plan.profile is not None:
         return job
     if is_pooled(job) and not (job.model.adapt.name == "lora" and job.model.kernels == "lean"):
         return job

@@ -135,7 +135,7 @@ def with_speed(cluster: Cluster, peer: str, device: torch.device, threads: int, 
 def offered(job: Job, cluster: Cluster, resources: Resources) -> Cluster:
     """This machine's `cluster` with the memory that its user and its limits allow."""
     cluster = resources.cluster(cluster)
-    return cluster if job.model.pretrained is None else within_limit(cluster, heap.usable_bytes())
+    return within_limit(cluster, heap.usable_bytes()) if job.model.uses_transformers else cluster
 
 
 def within_limit(cluster: Cluster, usable_bytes: float) -> Cluster:

@@ -33,7 +33,7 @@ def modules_for(job: Path, overrides: Sequence[str] | None) -> tuple[str, ...]:
     with suppress(OSError):
         readable = job.is_file() and job.stat().st_size <= limits.SETTINGS_BYTES
         texts = [job.read_text(errors="replace") if readable else "", *(overrides or ())]
-        if any(re.search(r"^[^#\n]*\bpretrained\s*=", text, re.MULTILINE) for text in texts):
+        if any(re.search(r"^[^#\n]*\b(pretrained\s*=|kernels\s*=\W*fused)", text, re.MULTILINE) for text in texts):
             return pretrained_modules()
     return ()
 

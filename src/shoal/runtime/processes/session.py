@@ -112,7 +112,7 @@ def run_session(
     cluster = prepared.cluster
     if pooled and member is not None:
         cluster = with_speed(cluster, peer, device, job.run.threads or 1, "float32" if fallback else precision)
-        cluster = less_overhead(cluster, pretrained=job.model.pretrained is not None, joined=prepared.joined)
+        cluster = less_overhead(cluster, pretrained=job.model.uses_transformers, joined=prepared.joined)
 
     if member is not None:
         tell = DiskWatch(prepared.folder.root, checkpoint_bytes(job, plan), tell)
