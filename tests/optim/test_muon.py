@@ -11,8 +11,10 @@ from torch import Tensor, nn
 from shoal import optim
 from shoal.core.state import make_blocks
 from shoal.core.state.layout import plan_blocks
-from shoal.core.state.matrices import hidden_matrices
+from shoal.core.state.matrices import describe, divide
 from shoal.core.world import Owners
+from shoal.models.gpt import GPT
+from shoal.models.hugging_face import causal
 from shoal.optim.muon import orthogonal
 
 LR, DECAY = 0.01, 0.1
@@ -39,22 +41,49 @@ HIDDEN = {"up.weight", "down.weight", "same.weight", "unused.weight"}
 
 
 def test_which_are_hidden() -> None:
-    assert hidden_matrices(Net()) == HIDDEN
+    assert divide(Net()).hidden == HIDDEN
 
 
 def test_a_stage_knows_the_vocabulary_of_a_table_that_it_does_not_hold() -> None:
     last = Net()
     last.embed._parameters["weight"] = last.up._parameters["weight"] = None
-    assert hidden_matrices(last) == HIDDEN - {"up.weight"}
+    assert divide(last).hidden == HIDDEN - {"up.weight"}
 
 
-def torchs(model: nn.Module) -> list[torch.optim.Optimizer]:
+def block_matrices(model: nn.Module, blocks: str) -> set[str]:
+    return {name for name, p in model.named_parameters() if name.startswith(blocks) and p.ndim == 2}
+
+
+def test_a_hidden_matrix_may_be_as_wide_as_the_vocabulary() -> None:
+    model = GPT(256, 16, 2, 64, 2, tied=False)
+    division = divide(model)
+    assert division.hidden == block_matrices(model, "blocks.")
+    assert division.head == {"head.weight"}
+    assert divide(model, "by-width").hidden < division.hidden
+
+
+def test_gpt2_has_hidden_matrices_even_if_its_width_equals_its_positions() -> None:
+    model = causal("gpt2", vocab=48, sequence=16, n_layer=2, n_embd=16, n_head=2)
+    division = divide(model)
+    assert division.hidden == block_matrices(model, "transformer.h.")
+    assert division.outer_roles == {"transformer.wte.weight": "head", "transformer.wpe.weight": "embedding"}
+    assert describe(model, "by-place").startswith("Muon trains 8 hidden matrices with 6.14k parameters, and AdamW")
+    assert describe(model, "by-width").startswith("the model has no hidden matrices")
+
+
+def test_without_a_vocabulary_the_last_layer_is_the_head() -> None:
+    division = divide(nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 8), nn.ReLU(), nn.Linear(8, 3)))
+    assert division.hidden == {"0.weight", "2.weight"}
+    assert division.head == {"4.weight"}
+
+
+def torchs(model: Net, embedding_factor: float, head_factor: float) -> list[torch.optim.Optimizer]:
     matrices = [p for name, p in model.named_parameters() if name in HIDDEN]
-    tables = [p for name, p in model.named_parameters() if name not in HIDDEN and p.ndim > 1]
     vectors = [p for p in model.parameters() if p.ndim == 1]
     return [
         torch.optim.Muon(matrices, lr=LR, weight_decay=DECAY, adjust_lr_fn="match_rms_adamw"),
-        torch.optim.AdamW(tables, lr=LR, weight_decay=DECAY),
+        torch.optim.AdamW([model.embed.weight], lr=embedding_factor * LR, weight_decay=DECAY / embedding_factor),
+        torch.optim.AdamW([model.head.weight], lr=head_factor * LR, weight_decay=DECAY / head_factor),
         torch.optim.AdamW(vectors, lr=LR, weight_decay=0.0),
     ]
 
@@ -64,8 +93,11 @@ def loss(model: nn.Module, t: int) -> Tensor:
     return nn.functional.cross_entropy(model(ids).flatten(0, 1), ids.roll(1, 1).flatten())
 
 
+@pytest.mark.parametrize(
+    "options", [{}, {"embedding_factor": 32.0, "head_factor": 2.0}], ids=["one rate", "three rates"]
+)
 @pytest.mark.parametrize("bucket", [1, 400, 100_000])
-def test_it_is_torchs_whatever_the_blocks(bucket: int) -> None:
+def test_it_is_torchs_whatever_the_blocks(bucket: int, options: dict[str, float]) -> None:
     torch.manual_seed(0)
     mine, theirs = Net().double(), Net().double()  # or rounding would tip bfloat16 over
     theirs.load_state_dict(mine.state_dict())
@@ -75,9 +107,9 @@ def test_it_is_torchs_whatever_the_blocks(bucket: int) -> None:
         mine,
         specs,
         Owners(0, ("a",)),
-        lambda flat, decay: optim.build("muon", [flat], lr=LR, weight_decay=DECAY if decay else 0.0, options={}),
+        lambda flat, decay: optim.build("muon", [flat], lr=LR, weight_decay=DECAY if decay else 0.0, options=options),
     )
-    optimizers = torchs(theirs)
+    optimizers = torchs(theirs, options.get("embedding_factor", 1), options.get("head_factor", 1))
     for t in range(8):
         loss(mine, t).backward()
         for block in blocks:

@@ -38,6 +38,7 @@ KEPT: Mapping[str, Any] = {
     "data.pack": None,
     "grpo.csv_numbers": False,
     "batch.micro": None,
+    "optimizer.matrices": "by-width",
     "plan.recompute": None,
     "plan.execution": "graph",
     "compress.name": None,

@@ -6,9 +6,13 @@
 ``orthogonal`` brings all singular values near 1 with five Newton-Schulz iterations in bfloat16. The scaling gives steps
 about the size of AdamW's, so a learning rate and weight decay tuned for AdamW carry over.
 
-Hidden matrices are the weights of linear and convolutional layers, except embeddings and vocabulary-sized layers. Muon
-keeps two vectors per parameter. Each step costs 10·r²·(2R + r) FLOPs per r × R matrix, r ≤ R, which plans ignore. Use
-it with an algorithm that averages gradients or parameters, such as `all-reduce`, `gossip`, `local-sgd` or `diloco`.
+Hidden matrices are the weights of linear and convolutional layers, except the head, which is the output layer after the
+model's repeated blocks. A run says what it has found. Embeddings and the head may have their own learning rates; their
+weight decay follows the job's rate.
+
+Muon keeps two vectors per parameter. Each step costs 10·r²·(2R + r) FLOPs per r × R matrix, r ≤ R, which plans
+ignore. Use it with an algorithm that averages gradients or parameters, such as `all-reduce`, `gossip`, `local-sgd` or
+`diloco`.
 
 Sources: Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024; "Muon is Scalable for LLM
 Training", 2025 (the update scale).
@@ -16,7 +20,7 @@ Training", 2025 (the update scale).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -43,6 +47,8 @@ class Options(OptimOptions):
     momentum: Decay = Field(0.95, description="Momentum of hidden matrices.")
     betas: tuple[Decay, Decay] = (0.9, 0.999)
     eps: Epsilon = 1e-8
+    embedding_factor: float = Field(1.0, gt=0, description="Learning rate of embeddings, as a multiple of `lr`.")
+    head_factor: float = Field(1.0, gt=0, description="The same for the head, also if it is tied to an embedding.")
 
     @property
     def vectors(self) -> int:
@@ -60,14 +66,23 @@ class Muon(optim.Optimizer):
         momentum: float,
         betas: tuple[float, float],
         eps: float,
+        embedding_factor: float = 1.0,
+        head_factor: float = 1.0,
     ) -> None:
         defaults = {"lr": lr, "weight_decay": weight_decay, "momentum": momentum, "betas": betas, "eps": eps}
         super().__init__(params, defaults)
         self._matrices: dict[Tensor, list[tuple[int, int, int]]] = {}
+        self._factors = {"embedding": embedding_factor, "head": head_factor}
+        self._scaled: dict[Tensor, list[tuple[int, int, float]]] = {}
 
     def lay_out(self, parameter: Tensor, matrices: Sequence[tuple[int, int, int]]) -> None:
         """Declare the hidden matrices in `parameter`, as (start, rows, columns) in ascending order."""
         self._matrices[parameter] = list(matrices)
+
+    def assign_roles(self, parameter: Tensor, spans: Sequence[tuple[int, int, str]]) -> None:
+        """Declare the embeddings and heads in `parameter`, as (start, size, role)."""
+        scaled = [(start, start + size, self._factors[role]) for start, size, role in spans]
+        self._scaled[parameter] = [(start, stop, factor) for start, stop, factor in scaled if factor != 1]
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]
@@ -85,8 +100,8 @@ class Muon(optim.Optimizer):
         p.mul_(1 - group["lr"] * group["weight_decay"])
         end = 0
         for start, rows, columns in [*self._matrices.get(p, ()), (p.numel(), 0, 0)]:
-            if start > end:
-                _adamw(p[end:start], g[end:start], state, slice(end, start), group)
+            for where, factor in _pieces(end, start, self._scaled.get(p, ())):
+                _adamw(p[where], g[where], state, where, group, factor)
             end = start + rows * columns
             if end > start:
                 mean = state["exp_avg"][start:end]
@@ -96,14 +111,26 @@ class Muon(optim.Optimizer):
                 p[start:end].view(rows, columns).add_(orthogonal(ahead), alpha=-length)
 
 
-def _adamw(p: Tensor, g: Tensor, state: dict[str, Any], where: slice, group: dict[str, Any]) -> None:
+def _pieces(start: int, stop: int, scaled: Sequence[tuple[int, int, float]]) -> Iterator[tuple[slice, float]]:
+    """The elements from `start` to `stop`, in slices with one factor of the learning rate each."""
+    for first, last, factor in scaled:
+        if start <= first < stop:
+            if start < first:
+                yield slice(start, first), 1.0
+            yield slice(first, last), factor
+            start = last
+    if start < stop:
+        yield slice(start, stop), 1.0
+
+
+def _adamw(p: Tensor, g: Tensor, state: dict[str, Any], where: slice, group: dict[str, Any], factor: float) -> None:
     beta1, beta2 = group["betas"]
     steps = float(state["step"])
     mean, square = state["exp_avg"][where], state["exp_avg_sq"][where]
     mean.lerp_(g, 1 - beta1)
     square.mul_(beta2).addcmul_(g, g, value=1 - beta2)
     root = (square / (1 - beta2**steps)).sqrt_().add_(group["eps"])
-    p.addcdiv_(mean, root, value=-group["lr"] / (1 - beta1**steps))
+    p.addcdiv_(mean, root, value=-factor * group["lr"] / (1 - beta1**steps))
 
 
 def orthogonal(matrix: Tensor) -> Tensor:

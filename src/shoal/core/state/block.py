@@ -61,6 +61,7 @@ class Block:
         home: where the parameters are stored between uses; None: see `home_of`. Strides are kept.
         update_bytes_per_element: memory traffic of one update, which determines its modelled duration.
         hidden: names of the hidden matrices, for an optimizer that treats them specially.
+        roles: for such an optimizer, the name of another parameter → "embedding" or "head".
 
     Raises:
         UserError: a parameter differs from its slice in shape, dtype or device.
@@ -76,6 +77,7 @@ class Block:
         home: Home | None = None,
         update_bytes_per_element: float = UPDATE_BYTES_PER_ELEMENT,
         hidden: Collection[str] = (),
+        roles: Mapping[str, str] | None = None,
     ) -> None:
         tensors = [held(p) for p in params]
         if tensors:
@@ -128,7 +130,8 @@ class Block:
                 hook = partial(_call_if_alive, WeakMethod(self._accept_gradient), k, gradient)
                 p.register_post_accumulate_grad_hook(hook)
             matrices = [as_matrix(v) if s.name in hidden else None for s, v in zip(spec.slices, tensors, strict=True)]
-            self.stepper = stepper = LocalOptimizer(self.x, self.layout, optimizer, matrices, self._home.keep)
+            outer = [(roles or {}).get(piece.name) for piece in spec.slices]
+            self.stepper = stepper = LocalOptimizer(self.x, self.layout, optimizer, matrices, self._home.keep, outer)
             self.group = lambda: stepper.group
 
     @classmethod

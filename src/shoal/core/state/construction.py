@@ -10,7 +10,7 @@ from torch import nn
 
 from shoal.core.plan import BlockSpec
 from shoal.core.state.block import UPDATE_BYTES_PER_ELEMENT, Block
-from shoal.core.state.matrices import hidden_matrices
+from shoal.core.state.matrices import Rule, divide
 from shoal.core.state.sharing import refuse_shared
 from shoal.core.state.storage import Home
 from shoal.core.world import Owners
@@ -25,6 +25,7 @@ def make_blocks(
     *,
     update_bytes_per_element: float = UPDATE_BYTES_PER_ELEMENT,
     home: Callable[[BlockSpec], Home | None] = lambda spec: None,
+    matrices: Rule = "by-place",
 ) -> list[Block]:
     """Move the trainable parameters of `model` into buckets, one per spec, in that order.
 
@@ -35,6 +36,7 @@ def make_blocks(
         owners: the same for all buckets, or a mapping from ``BlockSpec.owners``.
         optimizer: ``optimizer(flat, decay)`` builds a bucket's optimizer, with weight decay if `decay`.
         home: gives each bucket's `Home`.
+        matrices: the value of ``optimizer.matrices``.
 
     Raises:
         UserError: the specs do not cover the trainable parameters exactly once, or differ from them; or another tensor
@@ -50,7 +52,8 @@ def make_blocks(
         if name not in named:
             raise UserError("no bucket holds parameter", value=name, hint="make the plan from this model")
     refuse_shared(model, trainable, key="model.factory")
-    hidden = hidden_matrices(model)
+    division = divide(model, matrices)
+    roles = division.outer_roles
     return [
         Block(
             spec,
@@ -59,7 +62,8 @@ def make_blocks(
             lambda flat, decay=spec.decay: optimizer(flat, decay),
             home=home(spec),
             update_bytes_per_element=update_bytes_per_element,
-            hidden=hidden,
+            hidden=division.hidden,
+            roles=roles,
         )
         for spec in specs
     ]

@@ -34,6 +34,7 @@ class LocalOptimizer:
         matrices: rows and columns of each parameter that is a hidden matrix, for an optimizer that has a ``lay_out``
             (`shoal.optim.muon`), else None.
         keep: moves a state vector to where it is stored.
+        roles: "embedding" or "head" for each parameter that is one, for an optimizer that has an ``assign_roles``.
 
     Raises:
         UserError: the factory's optimizer does not hold exactly the parameter that it was given.
@@ -46,9 +47,11 @@ class LocalOptimizer:
         factory: OptimizerFactory,
         matrices: Sequence[tuple[int, int] | None] = (),
         keep: Callable[[Tensor], Tensor] = lambda vector: vector,
+        roles: Sequence[str | None] = (),
     ) -> None:
         self._x, self._layout, self._keep = x, layout, keep
         self._matrices = matrices or [None] * len(layout.starts)
+        self._roles = roles or [None] * len(layout.starts)
         self._flat = nn.Parameter(x)  # shares x's memory and version counter
         self._parts: list[nn.Parameter] | None = None
         self._optimizer = factory(self._flat)
@@ -63,6 +66,7 @@ class LocalOptimizer:
 
     def _lay_out(self) -> None:
         """Give the positions of the matrices to an optimizer that has a ``lay_out``."""
+        self._assign_roles()
         lay_out = getattr(self._optimizer, "lay_out", None)
         if lay_out is None:
             return
@@ -72,6 +76,17 @@ class LocalOptimizer:
         else:
             for part, shape in zip(self._parts, self._matrices, strict=True):
                 lay_out(part, [(0, *shape)] if shape else [])
+
+    def _assign_roles(self) -> None:
+        assign = getattr(self._optimizer, "assign_roles", None)
+        if assign is None:
+            return
+        if self._parts is None:
+            placed = zip(self._layout.starts, self._layout.sizes, self._roles, strict=True)
+            assign(self._flat, [(start, size, role) for start, size, role in placed if role])
+        else:
+            for part, role in zip(self._parts, self._roles, strict=True):
+                assign(part, [(0, len(part), role)] if role else [])
 
     @property
     def group(self) -> dict[str, Any]:

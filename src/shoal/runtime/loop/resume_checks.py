@@ -70,6 +70,8 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
         "mixing": {*before, *after} - {"group"} if before.get("name") != name else {"topology", "between"},
         "optimizer": RETUNED.get((before.get("name"), name), set()),
     }
+    if now.get("optimizer", {}).get("name") != "muon":
+        free["optimizer"] = {*free["optimizer"], "matrices"}
     defaults = trained_by(Job())  # an older checkpoint does not know every key
     for table in sorted({*saved, *now}):
         before = {**defaults.get(table, {}), **saved.get(table, {})}

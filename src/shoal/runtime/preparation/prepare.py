@@ -24,6 +24,7 @@ from shoal.core.checks import (
 )
 from shoal.core.loading import with_steps
 from shoal.core.plan import Plan
+from shoal.core.state import matrices
 from shoal.core.state.checkpoint import committed
 from shoal.core.tasks import load_task, with_task
 from shoal.errors import Notice, UserError
@@ -186,6 +187,7 @@ def prepare(
         warnings.warn(note, Notice, stacklevel=2)
     _check_generation(fitted.job, fitted.plan)
     _check_all_used(fitted.plan, slots)
+    _note_matrices(fitted.job)
 
     prepared = Prepared(
         job=fitted.job,
@@ -219,7 +221,7 @@ def _slots_for(cluster: Cluster, slots: Sequence[Slot] | None, world: World) -> 
 
 def _with_checked_model(job: Job, requested: Request, world: World, progress: Callable[[str], None]) -> Job:
     """`job` with the settings that its model trains correctly with."""
-    if job.model.pretrained is not None:
+    if job.model.uses_transformers:
         progress("checking the model")
     has_state = requested.folder is not None and (world == "open" or committed(requested.folder.checkpoints))
     stored_job = requested.stored if has_state else None  # a fixed-membership run without a checkpoint starts over
@@ -238,7 +240,7 @@ def _adapted_to_devices(
         cluster = less_launcher(resources.cluster(cluster))
     if world in ("processes", "lab"):  # the devices of a simulation, and of future members, are unknown
         job = with_precision(job, cluster, slots)
-        if job.model.pretrained is not None:
+        if job.model.uses_transformers:
             cluster = within_limit(cluster, heap.usable_bytes())
     if world in ("processes", "open"):
         check_precision(job, cluster, slots)
@@ -294,6 +296,13 @@ def _check_all_used(plan: Plan, slots: Sequence[Slot] | None) -> None:
     if slots and len(slots) != len(plan.peers):
         hint = f"start {len(plan.peers)} processes, with a cluster file of {', '.join(plan.peers)}"
         raise UserError(f"the plan uses {len(plan.peers)} of {len(slots)} devices", key="--cluster", hint=hint)
+
+
+def _note_matrices(job: Job) -> None:
+    """Say what an optimizer that works on whole matrices trains."""
+    if getattr(registry.load("optim", job.optimizer.name), "matrices", False):
+        text = loading.inspect_job(job, lambda loaded: matrices.describe(loaded.model, job.optimizer.matrices))
+        warnings.warn(text, Notice, stacklevel=3)
 
 
 def _run_folder(job: Job, requested: Request, runs: Path, world: World, used: Callable[[Path], int]) -> RunFolder:

@@ -219,7 +219,15 @@ class Executor:
         materialize(loaded.model, offload.place)
         offload.arrange(loaded.model, specs)
         optimizer = partial(make_optimizer, job)
-        blocks = make_blocks(loaded.model, specs, owners, optimizer, update_bytes_per_element=cost, home=offload.home)
+        blocks = make_blocks(
+            loaded.model,
+            specs,
+            owners,
+            optimizer,
+            update_bytes_per_element=cost,
+            home=offload.home,
+            matrices=job.optimizer.matrices,
+        )
         return ModelPart(offload, loaded, described, captured, blocks)
 
     def _reused(self, before: Parts) -> ModelPart:
