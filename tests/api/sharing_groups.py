@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
@@ -104,10 +105,17 @@ class Group:
 
 @pytest.fixture
 def group(tmp_path: Path) -> Iterator[Group]:
+    with started_group(tmp_path) as started:
+        yield started
+
+
+@contextmanager
+def started_group(folder: Path) -> Iterator[Group]:
+    """A group in a network of its own, whose scripts end with the context."""
     with offline() as inside:
         if not inside:
             unavailable("needs a network namespace of its own")
-        group = Group(tmp_path)
+        group = Group(folder)
         try:
             yield group
         finally:

@@ -14,7 +14,18 @@ import hub_repositories
 from cli.test_hub_datasets import lines, parquet
 from cli.test_joining import until
 from forks import Program
-from released.homes import FRIEND, HOMES, HOST, HOSTED_STEPS, IMAGE_CLASSES, ROOT, STANDING_INVITATION, Homes, stop
+from released.homes import (
+    FRIEND,
+    GIVES_ALL_SAMPLES,
+    HOMES,
+    HOST,
+    HOSTED_STEPS,
+    IMAGE_CLASSES,
+    ROOT,
+    STANDING_INVITATION,
+    Homes,
+    stop,
+)
 from released.projects import FIRST, PROJECT
 from task_jobs import write_images
 
@@ -26,6 +37,10 @@ RECORDS = {
     "bob.jsonl": [{"question": f"{n} * 2?", "answer": f"It is {n * 2}."} for n in range(30)],
     "other.jsonl": [{"question": f"{n} + 10?", "answer": "QXZ#~^" * 8} for n in range(4)],
 }
+TEXTS = {
+    "sums.txt": "".join(f"{n} + 7 = {n + 7}, voilà.\n" for n in range(100)),
+    "products.txt": "".join(f"{n} * 3 = {n * 3}\n" for n in range(100)),
+}
 LEFT_OUT = ("llama", "key", "timeline.json", "logs", "spans", "peers", "__pycache__", "huggingface")
 STEPS_TOGETHER = 6
 """Enough for several rounds of deltas."""
@@ -36,6 +51,7 @@ placement.step_s = lambda plan, cluster: 1 / len(plan.peers)
 """A prelude with which a pool of 81679313 gives the friend layers, as it would with a large model."""
 CHOOSES_DELTAS = "tuning.PERIODS = (2,); tuning.LOCAL_MARGIN = 0.001\n"
 """A prelude with which 81679313 chooses as on a slow link."""
+PRELUDES = {"stages": USES_ALL_MEMBERS, "three": GIVES_ALL_SAMPLES}
 NAMED_HOST = f"import socket; socket.gethostname = lambda: {HOST!r}\n"
 STORES_THE_REST = """
 import sys
@@ -67,7 +83,11 @@ def store(name: str, members: Homes) -> None:
     elif name == "dataset":
         _finish_before_the_friend_joins(members)
     elif run.friend is not None:
-        _train_together(members, run.friend, USES_ALL_MEMBERS if name == "stages" else "")
+        _train_together(members, run.friend, PRELUDES.get(name, ""))
+    elif run.interrupted:
+        host = members.start(HOST, *run.words, f"--steps={HOSTED_STEPS}")
+        until(host, "step")
+        stop(host)
     else:
         _output(members.start(HOST, *run.words, f"--steps={FIRST}"))
     if run.evaluated:
@@ -81,10 +101,13 @@ def _train_together(members: Homes, arguments: tuple[str, ...], prelude: str) ->
         _write_input(ROOT / FRIEND / "bob.jsonl")
     host = members.start(HOST, *members.run.words, f"--steps={HOSTED_STEPS}", prelude=prelude)
     invitation = until(host, "invitation")["invitation"]
-    friend = members.start(FRIEND, "join", invitation, f"--name={FRIEND}", *arguments, prelude=prelude)
-    for _ in range(STEPS_TOGETHER):
-        until(friend, "step")
-    stop(friend, host)
+    friends = []
+    for member in members.run.members[1:]:
+        friends.append(members.start(member, "join", invitation, f"--name={member}", *arguments, prelude=prelude))
+        until(friends[-1], "step")
+    for _ in range(STEPS_TOGETHER - 1):
+        until(friends[-1], "step")
+    stop(*friends, host)
 
 
 def _train_with_a_lent_machine(members: Homes) -> None:
@@ -131,5 +154,7 @@ def _output(program: Program) -> str:
 def _write_input(file: Path) -> None:
     if file.name in RECORDS:
         file.write_bytes(lines(RECORDS[file.name]))
+    elif file.name in TEXTS:
+        file.write_text(TEXTS[file.name], encoding="utf-8")
     else:
         shutil.copy(PROJECT / file.name, file)

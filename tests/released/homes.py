@@ -28,6 +28,7 @@ from released.stored import command, losses
 HOMES = runs.HERE / "members"
 ROOT = Path("/tmp/shoal-homes")
 HOST, FRIEND = "anna", "bob"
+SECOND_FRIEND = "guest"
 PROMPT = "2 + 2?"
 STANDING_INVITATION = "invitation.txt"
 IMAGE_CLASSES = ("T-shirt / top", "Coat")
@@ -36,6 +37,8 @@ LEARNING = ("--set=optimizer.lr=0.01", "--set=schedule.name=constant")
 OVERFITTING = (*LEARNING, "--set=run.eval_every=1")
 LOGGED = "--set=run.log_every=1"
 PERIOD = '--set=mixing={name="adaptive", period=2}'
+TEXTS = ("sums.txt", "products.txt")
+WINDOWS = ("--set=data.sequence=16", "--set=batch.size=6")
 HOSTED = (f"--name={HOST}", "--set=run.stop_grace=3 min", "--set=run.peer_deadline=30 s", "--set=run.sample=0")
 
 
@@ -48,6 +51,8 @@ class Run:
         files: the host's job and data.
         friend: the arguments of a second member's ``shoal join``, after the invitation; None for a run on one machine.
         evaluated: ``shoal evaluate`` has followed the training.
+        second_friend: a third member has joined with the same arguments.
+        interrupted: a run on one machine was stopped with Ctrl-C.
     """
 
     release: str
@@ -55,10 +60,14 @@ class Run:
     files: tuple[str, ...]
     friend: tuple[str, ...] | None = None
     evaluated: bool = False
+    second_friend: bool = False
+    interrupted: bool = False
 
     @property
     def members(self) -> tuple[str, ...]:
-        return (HOST,) if self.friend is None else (HOST, FRIEND)
+        if self.friend is None:
+            return (HOST,)
+        return (HOST, FRIEND, SECOND_FRIEND) if self.second_friend else (HOST, FRIEND)
 
 
 RUNS = {
@@ -111,11 +120,28 @@ RUNS = {
         (),
         friend=(),
     ),
+    "text": Run(
+        "d72f893e",
+        ("finetune", "llama", *TEXTS, *WINDOWS, *LEARNING, LOGGED, *SMALL),
+        TEXTS,
+        interrupted=True,
+    ),
+    "three": Run(  # on raw text
+        "d72f893e",
+        ("finetune", "llama", *TEXTS, "--host", PERIOD, *WINDOWS, *LEARNING, LOGGED, *SMALL, *HOSTED),
+        TEXTS,
+        friend=(),
+        second_friend=True,
+    ),
 }
 HOSTED_STEPS = 2000
 """More than the members of a hosted run reach before they are stopped."""
 PACED = f"import pacing; pacing.install(); pacing.ENDLESS_STEPS = {HOSTED_STEPS}; pacing.REPORT_S = 0.1\n"
 """A prelude with which such a run rests between its steps."""
+GIVES_ALL_SAMPLES = """
+tuning.Tuner._divisions = lambda tuner: iter([(0.0, {peer: 6 // len(tuner.speeds) for peer in tuner.speeds})])
+"""
+"""A prelude with which every member of the run "three" computes, as it would with a large model."""
 ENTER = f"import ctypes, os, sys; assert not ctypes.CDLL(None).setns(os.open(sys.argv[1], 0), {CLONE_NEWNET})\n"
 
 
@@ -129,24 +155,11 @@ class Homes:
         self._programs = programs
         self._machines = {member: Machine(root / member, network) for member in self.run.members}
         shutil.copytree(PROJECT / "llama", root / HOST / "llama")
-        for number, member in enumerate(self.run.members):
-            key = root / member / "config/shoal/key"  # a worker's name follows from it
-            key.parent.mkdir(parents=True, mode=0o700)
-            key.write_text(str(number) * 64)
-            key.chmod(0o600)
+        write_keys(root, self.run.members)
 
     def restore(self) -> None:
         """Put the stored files into the homes."""
-        shutil.copytree(HOMES / self._name, self._root, dirs_exist_ok=True)
-        for file in self._root.rglob("*"):
-            if file.is_file() and not file.parent.match("step-*") and bytes(ROOT) in file.read_bytes():
-                file.write_bytes(file.read_bytes().replace(bytes(ROOT), bytes(self._root)))
-        for folder in (*self._root.glob("*/config/shoal"), *self._root.glob("*/**/network")):
-            folder.chmod(0o700)  # git keeps neither this mode nor empty folders
-        for network in self._root.glob("*/**/network"):
-            (network / "peers").mkdir()
-        for member in self.run.members:
-            (self.folder(member) / "spans").mkdir()
+        restore_files(HOMES / self._name, self._root)
 
     def folder(self, member: str) -> Path:
         """The member's only run folder."""
@@ -193,6 +206,29 @@ class Homes:
         _, errors = program.communicate()
         assert program.returncode == 0, errors
         return losses(folder)[before:]
+
+
+def restore_files(stored: Path, root: Path) -> None:
+    """Copy the `stored` homes into `root`, with its path in the place of `ROOT`."""
+    shutil.copytree(stored, root, dirs_exist_ok=True)
+    for file in root.rglob("*"):
+        if file.is_file() and not file.parent.match("step-*") and bytes(ROOT) in file.read_bytes():
+            file.write_bytes(file.read_bytes().replace(bytes(ROOT), bytes(root)))
+    for folder in (*root.glob("*/config/shoal"), *root.glob("*/**/network")):
+        folder.chmod(0o700)  # git keeps neither this mode nor empty folders
+    for network in root.glob("*/**/network"):
+        (network / "peers").mkdir()
+    for job in root.glob("*/**/[0-9]/job.toml"):
+        (job.parent / "spans").mkdir()
+
+
+def write_keys(root: Path, members: tuple[str, ...]) -> None:
+    """Give each member its fixed key, from which its worker's name follows."""
+    for number, member in enumerate(members):
+        key = root / member / "config/shoal/key"
+        key.parent.mkdir(parents=True, mode=0o700, exist_ok=True)
+        key.write_text(str(number) * 64)
+        key.chmod(0o600)
 
 
 @contextmanager

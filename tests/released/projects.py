@@ -51,12 +51,15 @@ def text(release: str, file: str, *more: str) -> Run:
 STAGES = ("--cluster=far.toml", "--set=plan.name=even")
 NF4 = "--set=model.adapt.frozen=nf4"
 DESIGNED = '--set=mixing={name="gossip", topology={name="fmmd", links=6}}'
+MUON = ("--set=optimizer.name=muon", "--set=model.args.width=64", "--set=model.args.layers=1")
+"""At this width a hidden layer has as many outputs as the vocabulary has tokens, and d72f893e gave it to AdamW."""
 RUNS = {
     "cp1252": text("bc442e9", "cp1252.txt", "--workers=1"),
     "bom": text("bc442e9", "bom.txt", "--workers=1"),
     "decoded": text("4182ea3", "bom.txt", "--workers=1"),
     "designed": text("4182ea3", "bom.txt", "--workers=5", DESIGNED, "--set=model.args.layers=1"),
     "stages": text("4182ea3", "bom.txt", *STAGES),
+    "muon": text("d72f893e", "bom.txt", "--workers=1", *MUON),
     "lora": Run("4182ea3", ("train", "adapter.toml", "--workers=2")),
     "nf4": Run("4182ea3", ("simulate", "adapter.toml", "--workers=1", NF4)),
     "lora-stages": Run("4182ea3", ("simulate", "adapter.toml", *STAGES)),

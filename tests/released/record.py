@@ -4,7 +4,7 @@ The releases are commits bc442e9, 4182ea3, f373017b, a50665bc, 81679313 and d72f
 out and put it in front::
 
     git worktree add ../released bc442e9
-    PYTHONPATH=../released/src python tests/released/record.py digests    # or plans, stored
+    PYTHONPATH=../released/src python tests/released/record.py digests    # or plans, stored, script
     PYTHONPATH=../released/src python tests/released/record.py names bc442e9    # or project bc442e9, homes f373017b
 
 Add a new release to `RELEASED_PROTOCOLS` in ``wire/pin.py``, and its runs to ``homes.py``. What a stopped run holds
@@ -106,6 +106,23 @@ def stored_homes(words: Sequence[str]) -> None:
         write(file, known)
 
 
+def stored_script(_: Sequence[str]) -> None:
+    """``script/``: the homes of a shared script; its ``results.json``: the losses with which its host resumes."""
+    from api.sharing_groups import started_group
+    from released import homes, shared_script
+
+    homes.ROOT.mkdir()
+    try:
+        with started_group(homes.ROOT) as group:
+            shared_script.store(group)
+    finally:
+        shutil.rmtree(homes.ROOT)
+    with TemporaryDirectory() as root, started_group(Path(root)) as group:
+        shared_script.restore(Path(root))
+        losses = shared_script.first_losses(shared_script.resumed_host(group))
+    write(shared_script.HOMES / "results.json", {"losses": losses})
+
+
 def stored_runs(_: Sequence[str]) -> None:
     """``stored/``: what is on a disk after runs and a loop, and ``went_on.json``: what came of it."""
     from dropin.loops import Loops
@@ -152,6 +169,7 @@ if __name__ == "__main__":
         "stored": stored_runs,
         "project": project,
         "homes": stored_homes,
+        "script": stored_script,
         "messages": messages,
     }
     kinds[sys.argv[1]](sys.argv[2:])

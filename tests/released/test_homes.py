@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import shutil
 import sys
 import tomllib
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -73,9 +75,11 @@ def test_every_member_exports_and_chats_as_the_release_did(name: str, members: H
         assert {key: result["answer"].get(key) for key in recorded["answer"]} == approximately(recorded["answer"])
 
 
-@pytest.mark.parametrize("name", ["pooled", "dpo", "classifier", "grpo", "best", "stages", "dataset"])
+@pytest.mark.parametrize("name", ["pooled", "dpo", "classifier", "grpo", "best", "stages", "dataset", "text", "three"])
 def test_the_host_resumes_with_the_losses_of_the_release(name: str, members: Homes) -> None:
     before = settings(members.folder(HOST))
+    if name in ("text", "three"):  # they are resumed with far fewer steps than they began with
+        del before["schedule.warmup"], before["run.eval_every"]
     assert members.resumed_alone() == approximately(RECORDED[name]["losses"])
     assert_settings_kept(before, members.folder(HOST))
 
@@ -119,6 +123,45 @@ def test_both_members_resume_together(name: str, members: Homes) -> None:
         assert any(choice["mixing"].get("period") == 2 for choice in together)
     if name == "lent":
         assert together
+
+
+@pytest.mark.parametrize("name", ["text"])
+def test_a_run_on_raw_text_keeps_its_tokens_and_their_order_without_its_cache(name: str, members: Homes) -> None:
+    folder = members.folder(HOST)
+    tokens = (folder / "inputs/data.tokens").read_bytes()
+    shutil.rmtree(folder / "inputs")
+    shutil.rmtree(folder.parents[2] / "cache")
+    assert members.resumed_alone() == approximately(RECORDED[name]["losses"])
+    assert (folder / "inputs/data.tokens").read_bytes() == tokens
+
+
+@pytest.mark.parametrize("name", ["three"])
+def test_three_members_resume_streaming_deltas(name: str, members: Homes) -> None:
+    folders = [members.folder(member) for member in members.run.members]
+    before = [settings(folder) for folder in folders]
+    assert_stopped_while_streaming(folders)
+    assert any(len(choice["shares"]) == 3 for choice in choices(folders[0]))
+    stored_step = homes.last_step(folders[0])
+    stored_loss = max([loss for kind, _, loss in losses(folders[0]) if kind == "step"][-10:])
+    choices_before = len(choices(folders[0]))
+
+    start = partial(members.start, prelude=homes.GIVES_ALL_SAMPLES)
+    host = start(HOST, *members.run.words, "--resume", f"--steps={HOSTED_STEPS}")
+    until(host, "invitation")
+    friends = [start(member, "join", members.folder(member)) for member in members.run.members[1:]]
+    together_at = max(until(friend, "step")["step"] for friend in friends)
+    while until(host, "step")["step"] <= together_at + 4:
+        pass
+    summaries = homes.stop(*friends, host)
+
+    resumed = [loss for kind, step, loss in losses(folders[0]) if kind == "step" and step > stored_step]
+    assert resumed[0] < 1.05 * stored_loss
+    assert all(summary["checkpoint"] and not summary["failures"] for summary in summaries)
+    assert min(summary["step"] for summary in summaries) > stored_step
+    for settings_before, folder in zip(before, folders, strict=True):
+        assert_settings_kept(settings_before, folder)
+    together = [choice for choice in choices(folders[0])[choices_before:] if len(choice["shares"]) == 3]
+    assert any(choice["mixing"].get("period") == 2 for choice in together)
 
 
 def newest_checkpoint(folder: Path) -> checkpoint.Found:
