@@ -76,11 +76,11 @@ def test_order_is_frozen_across_versions_and_machines() -> None:
 
 
 def test_a_far_step_is_not_replayed_from_the_start() -> None:
-    order._permutation.cache_clear()
+    order.permutation.cache_clear()
     step_samples(1, 10**6, samples=1009, size=32)
-    assert order._permutation.cache_info().misses <= 2
+    assert order.permutation.cache_info().misses <= 2
     step_samples(1, 10**6, samples=1009, size=32)
-    assert order._permutation.cache_info().misses <= 2
+    assert order.permutation.cache_info().misses <= 2
 
 
 def test_callers_may_change_what_they_get() -> None:

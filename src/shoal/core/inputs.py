@@ -3,6 +3,7 @@
     inputs/
       inputs.json      a `Record`
       data.tokens      the tokenised data, unless it is private
+      data.index  shards/     instead, of a sharded corpus: its index, its first block and its held-out shard
       tokenizer…  template.jinja  adapter/  weights.safetensors     see `shoal.runtime.preparation.relocation`
       pretrained/      a joined member's part of the base model: see `shoal.models.partial.keep`
 
@@ -27,10 +28,13 @@ from shoal.data.records.template_usage import (
     TemplateUsage,
     template_usage_of,
 )
+from shoal.data.shards import ShardedCorpus, local_names
+from shoal.data.shards.corpus import KEPT_INDEX
 from shoal.data.splits import find_files
 from shoal.data.text import TextCorpus
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.job.paths import absolute
 from shoal.models import partial
 from shoal.utils import cache
 
@@ -136,6 +140,8 @@ def largest_token(corpus: Corpus) -> int | None:
     """The largest id in the data of a causal language model; None for other data."""
     if isinstance(corpus, OutlinedCorpus):
         return corpus.outline.largest_token
+    if isinstance(corpus, ShardedCorpus):
+        return corpus.largest
     return corpus.rows.largest if isinstance(corpus, TextCorpus) else None
 
 
@@ -150,8 +156,9 @@ def has_prompts(corpus: Corpus) -> bool:
 
 
 def _data_files(job: Job) -> list[Path]:
-    lists = (job.data.files, job.data.validation)
-    return [path for patterns in lists if patterns for path in find_files(patterns, job.base)]
+    is_sharded = job.data.source == "shards"
+    lists = [local_names(names or ()) if is_sharded else names for names in (job.data.files, job.data.validation)]
+    return [path for patterns in lists if patterns for path in find_files(patterns, job.base, ignoring=is_sharded)]
 
 
 def stamp_of(job: Job) -> str | None:
@@ -177,9 +184,20 @@ def contents_of(job: Job) -> str:
 
 def reads_copy(job: Job) -> bool:
     """Whether the data files have changed or gone, and the job's run has a copy of their tokens."""
-    if job.inputs is None or not (job.inputs / TOKENS).is_file() or (record := record_in(job.inputs)) is None:
+    if _copy_of(job) is None or (record := record_in(job.inputs)) is None:
         return False
     return record.stamp is None or stamp_of(job) != record.stamp
+
+
+def _copy_of(job: Job) -> Path | None:
+    """The token file or the index of shards that the job's run has kept."""
+    copies = [] if job.inputs is None else [job.inputs / TOKENS, job.inputs / KEPT_INDEX]
+    return next((copy for copy in copies if copy.is_file()), None)
+
+
+def with_index_file(job: Job, path: str) -> Job:
+    """`job` with its shards in an index file, which fixes how they are read and what is held out."""
+    return job.with_values({"data.files": [path], "data.validation": None, "data.encoding": None, "data.fields": None})
 
 
 def with_token_file(job: Job, path: str) -> Job:
@@ -191,8 +209,17 @@ def with_token_file(job: Job, path: str) -> Job:
 
 
 def with_available_data(job: Job) -> Job:
-    """`job` with the run's copy of its data, if it `reads_copy`."""
-    return with_token_file(job, str(job.inputs / TOKENS)) if job.inputs and reads_copy(job) else job
+    """`job` with the run's copy of its data, if it `reads_copy`.
+
+    The kept index of shards also serves while the files are at their place: a new one might have another order.
+    """
+    copy = _copy_of(job)
+    if copy is None or (record := record_in(job.inputs)) is None:
+        return job
+    if copy.name == TOKENS:
+        return with_token_file(job, str(copy)) if reads_copy(job) else job
+    is_in_place = record.files == absolute(job.data.files, job.base)
+    return with_index_file(job, str(copy)) if is_in_place or reads_copy(job) else job
 
 
 def restore_model(job: Job) -> bool:

@@ -81,7 +81,8 @@ def task_of(job: Job) -> str:
     source = job.data.source
     if source == "images":
         return "image-classification"
-    if job.model.factory != PRETRAINED or job.model.pretrained is None or source not in ("stdlib", "files", "records"):
+    is_text = source in ("stdlib", "files", "shards", "records")
+    if job.model.factory != PRETRAINED or job.model.pretrained is None or not is_text:
         return "causal-lm" if loss == NEXT_TOKEN else "custom"
     if loss == _CLASSIFICATION and source == "records":
         return "classification"

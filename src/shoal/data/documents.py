@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TextIO
+from typing import NoReturn, TextIO
 
 from shoal.data import compressed
 from shoal.data.file_kinds import refuse_known_kind
@@ -92,13 +92,13 @@ def find(files: Sequence[Path], encoding: str | None = None) -> Found:
         UserError: `encoding` is invalid, a file's encoding is unknown, or none of the files is text.
         OSError: a file cannot be read.
     """
-    encoding = _checked(encoding)
+    encoding = checked(encoding)
     found: dict[str, Document] = {}
     no_text: list[int] = []
     damaged: list[int] = []
     copies: list[int] = []
     for place, path in enumerate(files):
-        document = _document(path, BYTES) if encoding == BYTES else _text(path, encoding)
+        document = document_in(path, encoding)
         if document is None:
             no_text.append(place)
             continue
@@ -107,10 +107,7 @@ def find(files: Sequence[Path], encoding: str | None = None) -> Found:
         if document.size and found.setdefault(document.digest, document) is not document:
             copies.append(place)
     if no_text and not found:
-        refuse_known_kind(files[no_text[0]], "data.files")
-        several = f" and {len(no_text) - 1} more files are" if len(no_text) > 1 else " is"
-        hint = f'name text files, or write encoding = "{BYTES}" to train on raw bytes'
-        raise UserError(f"{files[no_text[0]].name}{several} not text", key=_KEY, hint=hint)
+        refuse_binary([files[place] for place in no_text])
     return Found(documents=list(found.values()), no_text=no_text, damaged=damaged, copies=copies)
 
 
@@ -123,6 +120,28 @@ def looks_like_text(path: Path) -> bool:
         return False
     codec, skip = next(_candidates(head, None))
     return len(head) > skip and not head.startswith(b"%PDF-") and _is_text(head[skip:].decode(codec, "replace"))
+
+
+def document_in(path: Path, encoding: str | None) -> Document | None:
+    """The document in a file, or None if it is binary. `encoding` is as `checked` returns it."""
+    return _document(path, BYTES) if encoding == BYTES else _text(path, encoding)
+
+
+def refuse_binary(files: Sequence[Path]) -> NoReturn:
+    """Raise a `UserError` that says that these files are not text."""
+    refuse_known_kind(files[0], "data.files")
+    several = f" and {len(files) - 1} more files are" if len(files) > 1 else " is"
+    hint = f'name text files, or write encoding = "{BYTES}" to train on raw bytes'
+    raise UserError(f"{files[0].name}{several} not text", key=_KEY, hint=hint)
+
+
+def text_of(path: Path, codec: str | None, skip: int) -> Iterator[bytes]:
+    """The whole text of a file in pieces; `codec` and `skip` are those of its `Document`."""
+    return _read(path, codec, skip, "replace")
+
+
+def with_unix_lines(data: bytes) -> bytes:
+    return data.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if b"\r" in data else data
 
 
 def problems(files: Sequence[Path], found: Found) -> list[tuple[Path, str]]:
@@ -156,7 +175,7 @@ class _Pieces(io.RawIOBase):
         return len(given)
 
 
-def _checked(encoding: str | None) -> str | None:
+def checked(encoding: str | None) -> str | None:
     """Validate `encoding`, and return its canonical Python name."""
     if encoding is None or encoding == BYTES:
         return encoding
@@ -275,7 +294,7 @@ def _in_lines(pieces: Iterable[bytes]) -> Iterator[bytes]:
         data = held + data
         held = data[-1:] if data.endswith(b"\r") else b""
         data = data[: len(data) - len(held)]
-        yield data.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if b"\r" in data else data
+        yield with_unix_lines(data)
     yield held.replace(b"\r", b"\n")
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 
 import numpy as np
 from numpy.typing import NDArray
@@ -41,14 +41,16 @@ def _ids_at(seed: int, start: int, stop: int, samples: int) -> list[int]:
     ids: list[int] = []
     while start + len(ids) < stop:
         epoch, at = divmod(start + len(ids), samples)
-        ids += _permutation(seed, epoch, samples)[at : at + stop - start - len(ids)].tolist()
+        ids += permutation(f"{seed}/{epoch}", samples)[at : at + stop - start - len(ids)].tolist()
     return ids
 
 
 def samples_of(train: Dataset, seed: int, step: int, *, size: int) -> Sequence[int]:
-    """`step_samples` of a dataset. A dataset with ``in_order`` set is not shuffled."""
+    """`step_samples` of a dataset. One with ``in_order`` set is not shuffled; one with ``ids_at`` shuffles itself."""
     if getattr(train, "in_order", False):
         return range(step * size, (step + 1) * size)
+    if hasattr(train, "ids_at"):
+        return samples_at(train, seed, [(step * size, (step + 1) * size)])
     return step_samples(seed, step, samples=len(train), size=size)
 
 
@@ -56,7 +58,8 @@ def samples_at(train: Dataset, seed: int, spans: Iterable[tuple[int, int]]) -> l
     """The ids in these half-open spans of the global order."""
     if getattr(train, "in_order", False):
         return [place for start, stop in spans for place in range(start, stop)]
-    return [id_ for start, stop in spans for id_ in _ids_at(seed, start, stop, len(train))]
+    ids_at = getattr(train, "ids_at", None) or partial(_ids_at, samples=len(train))
+    return [id_ for start, stop in spans for id_ in ids_at(seed, start, stop)]
 
 
 def share(ids: Sequence[int], shares: Mapping[str, int], peer: str) -> list[int]:
@@ -79,8 +82,9 @@ def share(ids: Sequence[int], shares: Mapping[str, int], peer: str) -> list[int]
 
 
 @lru_cache(maxsize=2)
-def _permutation(seed: int, epoch: int, samples: int) -> NDArray[np.int64]:
-    key = int.from_bytes(hashlib.sha256(f"{seed}/{epoch}".encode()).digest()[:8], "big")
+def permutation(name: str, samples: int) -> NDArray[np.int64]:
+    """The numbers below `samples` in the order that `name` selects. The array is read-only."""
+    key = int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "big")
     order = np.argsort(_hash(np.arange(samples, dtype=np.uint64), key), kind="stable")
     order.setflags(write=False)
     return order

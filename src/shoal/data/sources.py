@@ -1,4 +1,4 @@
-"""The values of ``data.source``: the standard library, text files, records, a token file, or a custom callable."""
+"""The values of ``data.source``: the standard library, text files, shards, records, tokens, or a callable."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 from torch.utils.data import default_collate
 
-from shoal.data import formats, samples, stdlib, text
+from shoal.data import formats, samples, shards, stdlib, text
 from shoal.data.chat import load_template
 from shoal.data.chat.formatted import FormattingOnce
 from shoal.data.corpus import Corpus
@@ -22,6 +22,8 @@ from shoal.data.splits import find_files, find_splits
 from shoal.data.tokenizer import RENDERING, load_tokenizer
 from shoal.errors import Notice, UserError
 from shoal.utils.imports import call, resolve
+
+_FROM_FILES = ("files", "shards", "records")
 
 
 def load(
@@ -51,11 +53,11 @@ def load(
     """Load the corpus that a job's ``[data]`` table describes. Paths are relative to `base`, the job's folder.
 
     Args:
-        source: ``"stdlib"``, ``"files"``, ``"records"``, ``"tokens"``, or ``package.module:callable``, which is called
-            with `args` and returns a `Corpus`, a torch dataset, or a pair of datasets (see `shoal.data.samples`). It
-            also gets those of `files`, `tokenizer`, `sequence`, `held_out`, `base` and `encoding` that it has a
-            parameter for and `args` does not set.
-        files: paths and globs, for ``"files"`` and ``"records"``; the path of one token file, for ``"tokens"``.
+        source: ``"stdlib"``, ``"files"``, ``"shards"``, ``"records"``, ``"tokens"``, or ``package.module:callable``,
+            which is called with `args` and returns a `Corpus`, a torch dataset, or a pair of datasets (see
+            `shoal.data.samples`). It also gets those of `files`, `tokenizer`, `sequence`, `held_out`, `base` and
+            `encoding` that it has a parameter for and `args` does not set.
+        files: paths and globs; the path of one token file, for ``"tokens"``.
         tokenizer: ``"bytes"`` or the path of a ``tokenizer.json`` or of a tokenizer's folder.
         sequence: tokens per window.
         held_out: share of the text that is held out.
@@ -74,12 +76,12 @@ def load(
         UserError: the source, a file or the tokenizer cannot be used, or there is too little text.
     """
     for key, value in (("fields", fields), ("template", template), ("system", system)):
-        if value is not None and source != "records" and (key == "fields" or source != "tokens"):
+        if value is not None and source not in ("records", "shards" if key == "fields" else "tokens"):
             raise UserError("applies only to records", key=f"data.{key}", value=value, hint='write source = "records"')
-    if validation and source not in ("files", "records"):
+    if validation and source not in _FROM_FILES:
         hint = 'write source = "records" or "files", or leave it out'
         raise UserError("applies only to files and records", key="data.validation", value=validation, hint=hint)
-    if source not in ("stdlib", "files", "records", "tokens"):
+    if source not in ("stdlib", *_FROM_FILES, "tokens"):
         given = {"files": files, "tokenizer": tokenizer, "sequence": sequence, "held_out": held_out, "base": base}
         corpus = _call_custom(source, args, given | ({} if encoding is None else {"encoding": encoding}), base)
         if _is_dataset(corpus) or collate is None:
@@ -96,7 +98,7 @@ def load(
         raise UserError(
             'source "stdlib" takes no files', key="data.files", value=list(files), hint='write source = "files"'
         )
-    if source not in ("files", "records") and encoding is not None:
+    if source not in _FROM_FILES and encoding is not None:
         whose = "the standard library's encoding is known" if source == "stdlib" else "token files have no encoding"
         raise UserError(whose, key="data.encoding", value=encoding, hint="leave it out")
     if source == "tokens" and len(files) != 1:
@@ -106,6 +108,11 @@ def load(
         return text.load_tokens(base / files[0], **how, pack=pack)
     if source == "stdlib":
         return text.load_text(stdlib.sources(), **how, held_out=held_out)
+    if source == "shards" and len(files) == 1 and files[0].endswith(shards.SUFFIX):
+        return shards.load_index(base / files[0], **how)
+    if source == "shards":
+        found = shards.survey(files, base, validation=validation, fields=fields, encoding=encoding, held_out=held_out)
+        return _with_notices(shards.load_shards(found, **how, held_out=held_out))
     if rendering == 1:
         splits = legacy.splits(find_files(files, base), records=source == "records")
     else:
@@ -124,6 +131,10 @@ def load(
             problem = _named(splits.train, "read as plain text, including field names", base)
             warnings.warn(f'{problem}; use source = "records" to parse the records', Notice, stacklevel=2)
         corpus = text.load_text(splits, **how, held_out=held_out, encoding=encoding)
+    return _with_notices(corpus)
+
+
+def _with_notices(corpus: text.TextCorpus | shards.ShardedCorpus) -> Corpus:
     if corpus.accounting is not None:
         corpus.accounting.warn()
     return corpus
@@ -146,7 +157,7 @@ def _call_custom(source: str, args: Mapping[str, Any], given: Mapping[str, Any],
             "no such source",
             key="data.source",
             value=source,
-            hint='write "stdlib", "files", "records", "tokens" or package.module:callable',
+            hint='write "stdlib", "files", "shards", "records", "tokens" or package.module:callable',
         )
     return call(resolve(source, key="data.source", base=base), args, key="data.args", context=given)
 

@@ -18,9 +18,9 @@ from torch import Tensor
 from shoal.data import documents, tokens
 from shoal.data.accounting import Accounting, Place
 from shoal.data.baselines import LIMIT, entropies
-from shoal.data.corpus import Corpus, Example
+from shoal.data.corpus import Corpus, Dataset, Example
 from shoal.data.documents import Document
-from shoal.data.packing import Origins, Packed, Packing
+from shoal.data.packing import IGNORE, Origins, Packed, Packing
 from shoal.data.splits import Splits, find_files
 from shoal.data.tokenizer import Tokenizer, decoded_parts
 from shoal.errors import UserError
@@ -121,13 +121,7 @@ class TextCorpus(Corpus):
                 texts = {"": decoded_parts(self.tokenizer, ids.tolist(), learned.tolist())}
                 made.append(Example(title=title, texts=texts, remark=f"{tokens} tokens, {learned.sum():,} learned"))
             return made
-        for index in range(min(count, len(windows))):
-            inputs, targets = windows.batch([index])[:2]
-            ids = [int(inputs[0, 0]), *targets[0].tolist()]
-            texts = {"": decoded_parts(self.tokenizer, ids, [False, *[True] * (len(ids) - 1)])}
-            remark = f"{len(ids):,} tokens, {len(ids) - 1:,} learned"
-            made.append(Example(title=f"window {index + 1}", texts=texts, remark=remark))
-        return made
+        return window_examples(windows, self.tokenizer, count)
 
     def origins(self, windows: Packed) -> Origins:
         """The record of each sample of `windows`, the training or the held-out set."""
@@ -297,22 +291,36 @@ def checked(corpus: TextCorpus, held_out: float, *, validation: bool = False) ->
             key = "data.validation" if validation else "data.held_out"
             raise UserError("no held-out record has any target tokens", key=key, hint=hint)
         return corpus
-    needed = f"tokens do not fill one window of {corpus.tokens_per_sample + 1}"
-    if not len(corpus.train):
-        raise UserError(
-            f"{len(corpus.rows.train)} training {needed}",
-            key="data.sequence",
-            value=corpus.tokens_per_sample,
-            hint="give more text or write a shorter sequence",
-        )
-    if validation and not len(corpus.held_out):
-        hint = "give more text or write a shorter sequence"
-        raise UserError(f"{len(corpus.rows.held_out)} held-out {needed}", key="data.validation", hint=hint)
-    if held_out and not len(corpus.held_out):
-        raise UserError(
-            f"{len(corpus.rows.held_out)} held-out {needed}",
-            key="data.held_out",
-            value=float(held_out),
-            hint="write a larger share (0 holds out nothing), a shorter sequence, or give more text",
-        )
+    counts = (len(corpus.rows.train), len(corpus.rows.held_out))
+    check_tokens(*counts, corpus.tokens_per_sample, held_out, validation=validation)
     return corpus
+
+
+def check_tokens(training: int, held: int, sequence: int, held_out: float, *, validation: bool) -> None:
+    """Check that the `training` tokens fill a window, and the `held` ones if a share or `validation` files ask for any.
+
+    Raises:
+        UserError: there is too little text.
+    """
+    needed = f"tokens do not fill one window of {sequence + 1}"
+    hint = "give more text or write a shorter sequence"
+    if training <= sequence:
+        raise UserError(f"{training} training {needed}", key="data.sequence", value=sequence, hint=hint)
+    if validation and held <= sequence:
+        raise UserError(f"{held} held-out {needed}", key="data.validation", hint=hint)
+    if held_out and held <= sequence:
+        hint = "write a larger share (0 holds out nothing), a shorter sequence, or give more text"
+        raise UserError(f"{held} held-out {needed}", key="data.held_out", value=float(held_out), hint=hint)
+
+
+def window_examples(windows: Dataset, tokenizer: Tokenizer, count: int) -> list[Example]:
+    """The first windows of plain text, as ``shoal data`` shows them."""
+    made = list[Example]()
+    for index in range(min(count, len(windows))):
+        inputs, targets = (rows[0].tolist() for rows in windows.batch([index]))
+        ids = inputs if targets[-1] == IGNORE else [*inputs, targets[-1]]
+        learned = [False, *(target != IGNORE for target in targets)][: len(ids)]
+        texts = {"": decoded_parts(tokenizer, ids, learned)}
+        remark = f"{len(ids):,} tokens, {sum(learned):,} learned"
+        made.append(Example(title=f"window {index + 1}", texts=texts, remark=remark))
+    return made

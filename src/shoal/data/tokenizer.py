@@ -75,6 +75,10 @@ class Tokenizer(Protocol):
         """`marked` for each of them. It may use all cores."""
         ...
 
+    def encode_each(self, documents: Sequence[bytes]) -> list[NDArray[Any]]:
+        """The ids of each document. It may use all cores, and lets other threads run."""
+        ...
+
     def encode(self, text: str) -> list[int]: ...
     def decode(self, tokens: Sequence[int]) -> str: ...
 
@@ -100,6 +104,9 @@ class Bytes:
 
     def marked_each(self, documents: Sequence[Sequence[Part]]) -> list[tuple[NDArray[Any], NDArray[np.bool_]]]:
         return [self.marked(parts) for parts in documents]
+
+    def encode_each(self, documents: Sequence[bytes]) -> list[NDArray[Any]]:
+        return [np.frombuffer(document, np.uint8) for document in documents]
 
     def encode(self, text: str) -> list[int]:
         return list(text.encode())
@@ -192,6 +199,13 @@ class HuggingFace:
                 mask[first : bisect_left(tokens, start + len(text), key=lambda token: span_of(token)[0])] = True
             start += len(text)
         return np.array(encoding.ids, np.uint32), mask
+
+    def encode_each(self, documents: Sequence[bytes]) -> list[NDArray[Any]]:
+        texts = [document.decode(errors="replace") for document in documents]
+        if self._inner is None:
+            return [np.array(self.encode(text), np.uint32) for text in texts]
+        encodings = self._unlimited().encode_batch_fast(texts, add_special_tokens=False)
+        return [np.array(encoding.ids, np.uint32) for encoding in encodings]
 
     def encode(self, text: str) -> list[int]:
         return self._encoding(text).ids

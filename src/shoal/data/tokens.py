@@ -65,7 +65,14 @@ class Tokens:
 def read(path: Path) -> Tokens | None:
     """Map a token file; None if it is missing, truncated or invalid."""
     try:
-        whole = np.memmap(path, np.uint8, "r")
+        return parse(np.memmap(path, np.uint8, "r"), path)
+    except (OSError, ValueError):
+        return None
+
+
+def parse(whole: NDArray[np.uint8], path: Path) -> Tokens | None:
+    """The tokens in the bytes of a token file; None if they are truncated or invalid."""
+    try:
         length, magic = _TAIL.unpack(whole[-_TAIL.size :].tobytes())
         end = len(whole) - _TAIL.size - length
         if magic != MAGIC or end < 0:
@@ -78,8 +85,15 @@ def read(path: Path) -> Tokens | None:
             return None
         footer = {key: footer[key] for key in ("digest", "largest", "about")}
         return Tokens(path=path, train=tokens[:train], held_out=tokens[train:], **footer)
-    except (OSError, ValueError, KeyError, TypeError, struct.error):
+    except (ValueError, KeyError, TypeError, RecursionError, struct.error):
         return None
+
+
+def is_intact(found: Tokens) -> bool:
+    """Whether the tokens have the digest that their footer states."""
+    digest = hashlib.sha256(found.train.tobytes())
+    digest.update(found.held_out.tobytes())
+    return digest.hexdigest()[:16] == found.digest
 
 
 def write(

@@ -60,15 +60,15 @@ class Data(Table):
 
     source: str = Field(
         default="stdlib",
-        description='Kind of data: "stdlib" (Python\'s own source code), "files" (plain text), "records" (JSON Lines,'
-        ' CSV, Parquet or a datasets folder), "images" (a folder with one subfolder per class), "tokens" (a token file'
-        " written by Shoal), or your own package.module:callable.",
+        description='Kind of data: "stdlib" (Python\'s own source code), "shards" (text of any size, in plain files or'
+        ' in one field of records), "files" (plain text that is tokenised and shuffled as a whole), "records" (JSON'
+        ' Lines, CSV, Parquet or a datasets folder), "images" (a folder with one subfolder per class), "tokens" (a'
+        " token file written by Shoal), or your own package.module:callable.",
     )
     files: list[str] = Field(
         default_factory=list,
         examples=[["corpus/*.txt"]],
-        description='Paths, folders or globs for "files", "records", "images" and "tokens", relative to the job\'s'
-        " folder.",
+        description="Paths, folders or globs of the data, relative to the job's folder.",
     )
     validation: list[str] | None = Field(
         default=None,
@@ -106,7 +106,8 @@ class Data(Table):
         min_length=1,
         examples=[["question", "answer"]],
         description='For source = "records": the field that holds the text or the chat messages, or the prompt fields'
-        " followed by the answer field (default: recognised by their names).",
+        " followed by the answer field (default: recognised by their names)."
+        ' For "shards": the field that holds the text.',
     )
     template: str | None = Field(
         default=None,
@@ -195,7 +196,7 @@ class Data(Table):
 
     @model_validator(mode="after")
     def _files_fit_source(self) -> Data:
-        of_files = ("files", "records", "images", "tokens")
+        of_files = ("files", "shards", "records", "images", "tokens")
         if self.source in of_files and not self.files:
             raise WrongValueError("no files", 'write e.g. files = ["corpus/*.txt"]', key="files")
         if self.source not in of_files and self.files and not (self.private and ":" in self.source):

@@ -11,7 +11,7 @@ from shoal.job.adapters import continuing
 from shoal.job.job import Job, from_source
 from shoal.utils import added_tokens, hub
 
-TEXT_SOURCES = ("stdlib", "files", "records", "tokens")
+TEXT_SOURCES = ("stdlib", "files", "shards", "records", "tokens")
 """Values of ``data.source`` whose tokens are those of ``data.tokenizer``."""
 
 

@@ -17,10 +17,10 @@ from shoal.core.graph import OpGraph, fake_tensors
 from shoal.core.graph.layers import repeated
 from shoal.core.graph.modules.factors import linear_maps
 from shoal.core.graph.opgraph import LinearMap
+from shoal.core.inputs import largest_token
 from shoal.core.loading import LoadedJob
 from shoal.core.streaming import refusal
 from shoal.data.packing import dynamically_packed, fill_of
-from shoal.data.text import TextCorpus
 from shoal.job import AUTO, Job
 from shoal.models.decoding import cache_elements
 from shoal.planners import _profile, sync
@@ -133,7 +133,7 @@ def _nf4_weights(job: Job, model: torch.nn.Module) -> int:
 
 def _largest_id(loaded: LoadedJob) -> int:
     """The largest token ID in the data; 0 if it is not text."""
-    return loaded.corpus.rows.largest if isinstance(loaded.corpus, TextCorpus) else 0
+    return largest_token(loaded.corpus) or 0
 
 
 def pose_whole(job: Job, cluster: Cluster, loaded: LoadedJob) -> tuple[LoadedJob, Problem]:

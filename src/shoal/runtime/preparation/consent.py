@@ -59,7 +59,7 @@ def check(job: Job, allowed: Collection[str], folder: Path) -> None:
         UserError: a name is not allowed, or is allowed but not on this machine.
     """
     named = dict(_local_names(job))
-    named |= dict.fromkeys(job.data.files if job.data.source in ("files", "records") else (), "data.files")
+    named |= dict.fromkeys(job.data.files if job.data.source in ("files", "shards", "records") else (), "data.files")
     named |= dict.fromkeys(job.data.validation or (), "data.validation")
     _refuse(named, allowed, folder)
 

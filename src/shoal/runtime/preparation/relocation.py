@@ -19,6 +19,8 @@ from shoal.core.inputs import Record
 from shoal.core.state.checkpoint import committed
 from shoal.data import Corpus
 from shoal.data.chat import BUILT_IN
+from shoal.data.shards import ShardedCorpus
+from shoal.data.shards.corpus import KEPT_INDEX, KEPT_SHARDS
 from shoal.data.tasks import ImageCorpus, SequenceCorpus
 from shoal.data.text import TextCorpus
 from shoal.errors import Notice, UserError
@@ -97,6 +99,11 @@ def _use_cache(job: Job, corpus: Corpus) -> None:
 def _keep_tokens(job: Job, corpus: Corpus, copy: Path, *, hosted: bool) -> None:
     """Private data is not kept, so that its owner can withdraw it. Images are if their archive is written anyway."""
     has_file = isinstance(corpus, TextCorpus | SequenceCorpus) or (hosted and isinstance(corpus, ImageCorpus))
+    if isinstance(corpus, ShardedCorpus) and not job.data.private:
+        corpus.keep(copy.parent)
+    else:
+        (copy.parent / KEPT_INDEX).unlink(missing_ok=True)
+        shutil.rmtree(copy.parent / KEPT_SHARDS, ignore_errors=True)
     if job.data.private or not job.data.files or not has_file:
         copy.unlink(missing_ok=True)
         return

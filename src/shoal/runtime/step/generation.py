@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from shoal.core.plan import Route
 from shoal.core.world import Peer, Tag, Work, World, dense
 from shoal.data import Corpus
+from shoal.data.shards import ShardedCorpus
 from shoal.data.text import TextCorpus
 from shoal.errors import UserError
 from shoal.job import Job
@@ -286,7 +287,7 @@ def sample_prompt(world: World, job: Job, corpus: Corpus) -> Prompt:
     that samples before and after training can be compared."""
     prompt = partial(Prompt, max_tokens=job.run.sample, context=corpus.tokens_per_sample)
     text = getattr(corpus, "whole", corpus)
-    if job.model.pretrained is None or not isinstance(text, TextCorpus):
+    if job.model.pretrained is None or not isinstance(text, TextCorpus | ShardedCorpus):
         return prompt(ids=tuple(corpus.encode(_CODE)), temperature=0.8, seed=world.rng(SAMPLE).initial_seed())
     dataset = corpus.held_out if len(corpus.held_out) else corpus.train
     inputs, targets, *_ = dataset.batch([0])

@@ -72,7 +72,7 @@ def choose_sequence(draft: Draft, task: Task) -> None:
     config = config.get("text_config") or config
     known = [config.get(key) for key in ("max_position_embeddings", "n_positions", "max_seq_len")]
     longest = min([LONGEST, *(value for value in known if isinstance(value, int) and value > 1)])
-    if job.data.source == "files":
+    if job.data.source in ("files", "shards"):
         _choose_window(draft, longest)
         return
     accounting = None

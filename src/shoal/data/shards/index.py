@@ -1,0 +1,260 @@
+"""The index of a sharded corpus: its shards, their blocks, and the order of the samples.
+
+A block is a set of shards from all over the corpus. Its number of windows is fixed here, before most blocks are
+tokenised, so the order is a pure function of the index and the seed. Each pass permutes the blocks, and the windows
+within each block. The first block is counted exactly, and opens the first pass.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from functools import cached_property, lru_cache
+from itertools import accumulate
+from pathlib import Path
+from typing import Annotated, Any, Literal, NamedTuple
+
+from pydantic import Field, NonNegativeInt, model_validator
+
+from shoal.data import order, tokens
+from shoal.data.shards import readers
+from shoal.data.shards.parts import HASH, Reading, Shard, Stored, hash_of
+from shoal.errors import UserError
+from shoal.utils.files import write_whole
+
+SUFFIX = ".index"
+MOST_SKIPPED = 0.01
+"""The share of a block's tokens that may be left over. Beyond it, the block gets one more window."""
+TRIAL_WINDOWS = 32
+"""The first windows, with which a model is built, checked and timed."""
+Count = Annotated[int, Field(ge=0, le=1 << 32)]
+
+
+class Contents(Stored):
+    """The numbers of a block's shards, and the tokens for which it has windows."""
+
+    shards: tuple[NonNegativeInt, ...] = Field(min_length=1)
+    tokens: Count
+
+
+class Block(NamedTuple):
+    """A block at the positions `start` to `stop` of the endless order."""
+
+    number: int
+    start: int
+    stop: int
+    shards: tuple[int, ...]
+
+
+class Index(Stored):
+    """All that the members of a run must agree on about a corpus.
+
+    Args:
+        tokenizer: a hash of the tokenizer that makes the shards, which also has this `vocab`, `begin` and `end`.
+        sequence: the tokens of a window.
+        held_out: the number of the shard with the held-out tokens, which is in no block.
+        first_counts: the tokens of each shard of the first block.
+        largest: the largest id that may occur.
+        is_public: it has no local origins, as the members get it.
+    """
+
+    format: Literal[1] = 1
+    tokenizer: str = Field(pattern=HASH)
+    vocab: Count
+    begin: tuple[Count, ...] = ()
+    end: tuple[Count, ...] = ()
+    sequence: int = Field(ge=1)
+    reading: Reading = Reading()
+    shards: tuple[Shard, ...]
+    blocks: tuple[Contents, ...] = Field(min_length=1)
+    first_counts: tuple[Count, ...]
+    held_out: NonNegativeInt | None = None
+    held_out_tokens: Count = 0
+    largest: Count
+    baselines: dict[str, float] = Field(default_factory=dict)
+    accounting: dict[str, Any] | None = None
+    is_public: bool = False
+
+    @model_validator(mode="after")
+    def _is_consistent(self) -> Index:
+        numbers = [number for block in self.blocks for number in block.shards]
+        numbers += [] if self.held_out is None else [self.held_out]
+        if sorted(numbers) != list(range(len(self.shards))):
+            raise ValueError("the blocks do not divide the shards")
+        if len(self.first_counts) != len(self.blocks[0].shards) or sum(self.first_counts) != self.blocks[0].tokens:
+            raise ValueError("the first block is not counted")
+        if max((self.largest, *self.begin, *self.end)) >= self.vocab:
+            raise ValueError("an id is beyond the vocabulary")
+        return self
+
+    @classmethod
+    def read(cls, path: Path) -> Index:
+        """The index in a file.
+
+        Raises:
+            UserError: the file is missing or invalid.
+        """
+        try:
+            return cls.model_validate_json(path.read_bytes())
+        except (OSError, ValueError) as error:
+            problem = "not an index of shards that this version reads" if path.exists() else "no such file"
+            raise UserError(problem, key="data.files", value=str(path), hint="name the text files instead") from error
+
+    def write(self, path: Path) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_whole(path, '{"format":1,' + self.model_dump_json(exclude_defaults=True)[1:], durable=True)
+
+    @classmethod
+    def synthetic(
+        cls, *, blocks: int = 32, shards: int = 24, windows: int = 3000, sequence: int = 512, vocab: int = 32768
+    ) -> Index:
+        """An index without files, for simulations. `shards` and `windows` are those of each block."""
+        count = windows * sequence + 1
+        numbers = [tuple(range(block, blocks * shards, blocks)) for block in range(blocks)]
+        return cls(
+            tokenizer=hash_of("synthetic"),
+            vocab=vocab,
+            sequence=sequence,
+            shards=tuple(Shard(key=hash_of(number), bytes=4 * count // shards) for number in range(blocks * shards)),
+            blocks=tuple(Contents(shards=each, tokens=count) for each in numbers),
+            first_counts=tuple((count + number) // shards for number in range(shards)),
+            largest=vocab - 1,
+            is_public=True,
+        )
+
+    def with_values(self, **values: Any) -> Index:
+        """A copy with other values, and without the cached properties that follow from the old ones."""
+        return Index.model_construct(**({name: getattr(self, name) for name in Index.model_fields} | values))
+
+    def public(self) -> Index:
+        """The index as other machines get it: without the paths and names of local files."""
+        shards = tuple(
+            shard if all(map(readers.is_remote, shard.parts)) else shard.model_copy(update={"parts": ()})
+            for shard in self.shards
+        )
+        return self.with_values(shards=shards, accounting=None, is_public=True)
+
+    @cached_property
+    def digest(self) -> str:
+        """A hash of the samples. It does not depend on paths or times."""
+        blocks = [(block.shards, block.tokens) for block in self.blocks]
+        keys = [shard.key for shard in self.shards]
+        return hash_of([self.tokenizer, self.begin, self.end, self.sequence, keys, blocks])[:16]
+
+    @property
+    def is_exact(self) -> bool:
+        return len(self.blocks) == 1
+
+    @property
+    def tokens(self) -> int:
+        """The training tokens; an estimate unless the index `is_exact`."""
+        return sum(block.tokens for block in self.blocks)
+
+    @property
+    def windows(self) -> int:
+        return self.first_ids[-1]
+
+    @cached_property
+    def sizes(self) -> tuple[int, ...]:
+        """The windows of each block."""
+        return tuple(_windows_for(block.tokens, self.sequence) for block in self.blocks)
+
+    @cached_property
+    def first_ids(self) -> tuple[int, ...]:
+        """The id of each block's first window, and then the number of all windows."""
+        return tuple(accumulate(self.sizes, initial=0))
+
+    @property
+    def essential(self) -> list[int]:
+        """The shards that every worker needs: those of the first `TRIAL_WINDOWS`, and the held-out one."""
+        numbers = self.shards_of(range(min(TRIAL_WINDOWS, self.sizes[0])))
+        return numbers if self.held_out is None else [*numbers, self.held_out]
+
+    def known_tokens(self, number: int) -> int | None:
+        """The tokens of a shard, if they have been counted."""
+        return self._known_tokens.get(number)
+
+    @cached_property
+    def _known_tokens(self) -> dict[int | None, int]:
+        return {self.held_out: self.held_out_tokens, **dict(zip(self.blocks[0].shards, self.first_counts, strict=True))}
+
+    def shard_bytes(self, number: int) -> int:
+        """The approximate size of a shard's token file."""
+        count = self.known_tokens(number)
+        if count is None:
+            count = round(self.shards[number].bytes * self._tokens_per_byte)
+        return count * tokens.dtype_for(self.vocab).itemsize
+
+    @cached_property
+    def _tokens_per_byte(self) -> float:
+        return (self.tokens + self.held_out_tokens) / max(1, sum(shard.bytes for shard in self.shards))
+
+    def block_of(self, sample: int) -> int:
+        """The number of the block that has the window with this id."""
+        return bisect_right(self.first_ids, sample) - 1
+
+    def shards_of(self, samples: Iterable[int]) -> list[int]:
+        """The shards that are needed for the windows with these ids."""
+        numbers = set[int]()
+        blocks = set[int]()
+        offsets = list(accumulate(self.first_counts, initial=0))
+        for sample in samples:
+            if block := self.block_of(sample):
+                blocks.add(block)
+                continue
+            start = window_of(sample, self.sizes[0], offsets[-1], self.sequence).start
+            places = slice(bisect_right(offsets, start) - 1, bisect_right(offsets, start + self.sequence))
+            numbers.update(self.blocks[0].shards[places])
+        return sorted(numbers.union(*(self.blocks[block].shards for block in blocks)))
+
+    def block_at(self, seed: int, position: int) -> Block:
+        """The block at a position of the endless order."""
+        epoch, offset = divmod(position, self.windows)
+        numbers, starts = _pass(seed, epoch, self.sizes)
+        place = bisect_right(starts, offset) - 1
+        start = position - offset + starts[place]
+        number = numbers[place]
+        return Block(number, start, start + self.sizes[number], self.blocks[number].shards)
+
+    def ids_at(self, seed: int, start: int, stop: int) -> list[int]:
+        """The ids of the windows at the positions `start` to `stop` of the endless order."""
+        ids = list[int]()
+        while (position := start + len(ids)) < stop:
+            block = self.block_at(seed, position)
+            shuffled = order.permutation(f"{seed}/{block.start}", block.stop - block.start)
+            ids += (self.first_ids[block.number] + shuffled[position - block.start : stop - block.start]).tolist()
+        return ids
+
+
+class Window(NamedTuple):
+    """Offsets in a block's tokens: of a window's first input, and the span of the inputs whose targets count."""
+
+    start: int
+    counted_start: int
+    counted_stop: int
+
+
+def window_of(number: int, windows: int, count: int, sequence: int) -> Window:
+    """The place of a window in a block of `count` tokens.
+
+    If the tokens fill all `windows`, the last ones are skipped. Otherwise they are spread evenly, and a window begins
+    with some tokens of the one before it, which are only context.
+    """
+    targets = max(0, min(count - 1, windows * sequence))
+    stop = (number + 1) * targets // windows
+    return Window(max(0, stop - sequence), number * targets // windows, stop)
+
+
+def _windows_for(count: int, sequence: int) -> int:
+    whole, rest = divmod(max(0, count - 1), sequence)
+    return whole + (whole > 0 and rest > math.floor(MOST_SKIPPED * count))
+
+
+@lru_cache(maxsize=4)
+def _pass(seed: int, epoch: int, sizes: Sequence[int]) -> tuple[list[int], list[int]]:
+    """The blocks of a pass in their order, and the offset of each."""
+    numbers = order.permutation(f"{seed}/{epoch}/blocks", len(sizes)).tolist()
+    if epoch == 0:
+        numbers.sort(key=bool)
+    return numbers, list(accumulate((sizes[number] for number in numbers), initial=0))

@@ -1,0 +1,98 @@
+"""Parts of inputs, which readers list and read, and the shards that consist of them."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from numpy.typing import NDArray
+from pydantic import BaseModel, ConfigDict, Field
+
+Content = bytes | NDArray[Any]
+"""A document: text in UTF-8, or ready token ids."""
+HASH = r"^[0-9a-f]{16,32}$"
+
+
+class Stored(BaseModel):
+    """An immutable value that is stored as JSON, and may come from another machine."""
+
+    model_config = ConfigDict(frozen=True)
+
+
+class Reading(Stored):
+    """The settings by which inputs are read.
+
+    Args:
+        fields, encoding: those of the job's ``[data]`` table.
+        records: the files hold records. Otherwise a file of JSON is text like any other.
+        part_bytes: the size at which a reader should cut an input.
+    """
+
+    fields: tuple[str, ...] | None = None
+    encoding: str | None = None
+    records: bool = False
+    part_bytes: int = Field(default=1 << 18, ge=1)
+
+
+class Part(Stored):
+    """A piece of an input that can be read by itself.
+
+    Args:
+        reader: its name in `shoal.data.shards.readers.READERS`.
+        file: an absolute path, or the name of a remote input.
+        place: what the reader needs to find the part.
+        bytes: its approximate size.
+        opens, closes: the tokenizer's ids for the beginning and the end of a text are put around each document.
+        digest: a hash of the documents, which the survey adds to a local part.
+        tail: the share at its end that is held out.
+        is_tail: only that end is meant. Otherwise all before it is.
+    """
+
+    reader: str
+    file: str
+    place: dict[str, Any] = Field(default_factory=dict)
+    bytes: int = Field(ge=0)
+    opens: bool = True
+    closes: bool = True
+    digest: str = ""
+    tail: float = Field(default=0.0, ge=0, lt=1)
+    is_tail: bool = False
+
+    @property
+    def identity(self) -> object:
+        """The values that decide the part's tokens, without local paths."""
+        return self.digest or (self.file, self.place), self.opens, self.closes, self.tail, self.is_tail
+
+
+class Shard(Stored):
+    """The unit that is tokenised, cached and sent.
+
+    Args:
+        key: a hash of its content.
+        bytes: of its text, or the number of its ready ids.
+        parts: its origin; empty if this machine does not know it.
+    """
+
+    key: str = Field(pattern=HASH)
+    bytes: int = Field(ge=0)
+    parts: tuple[Part, ...] = ()
+
+    @classmethod
+    def of(cls, parts: Sequence[Part], nbytes: int) -> Shard:
+        return cls(key=hash_of([part.identity for part in parts]), bytes=nbytes, parts=tuple(parts))
+
+
+def hash_of(value: object) -> str:
+    """A hash of JSON values."""
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:24]
+
+
+def digest_of(documents: Iterable[Content]) -> str:
+    """A hash of documents and of their boundaries."""
+    digest = hashlib.sha256()
+    for document in documents:
+        digest.update(b"%d:" % len(document))
+        digest.update(document if isinstance(document, bytes) else document.tobytes())
+    return digest.hexdigest()[:24]

@@ -1,0 +1,132 @@
+"""The readers of inputs, and the documents of a part."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple, Protocol, cast
+
+from shoal.data.shards.parts import Content, Part, Reading, digest_of
+
+READERS = {
+    "records": "shoal.data.shards.records",
+    "plain": "shoal.data.shards.plain",
+}
+"""Name → module. The first that accepts an input reads it."""
+NOT_TEXT = "not text"
+LINE_BYTES = 4096
+"""The distance within which a cut moves to the start of a line or a word."""
+
+
+class Reader(Protocol):
+    """A module that reads one kind of input.
+
+    A `REMOTE` reader gets the entries of ``data.files`` as they are written. Its parts are not read before they are
+    needed, and every member may read them. Any other reader gets the absolute paths of files.
+    """
+
+    REMOTE: bool
+
+    def accepts(self, name: str, reading: Reading) -> bool: ...
+
+    def parts(self, name: str, reading: Reading) -> Iterable[Part]:
+        """The parts of an input, in order. Raises `UnusableFileError` for a file that is to be left out."""
+        ...
+
+    def read(self, part: Part, reading: Reading) -> Iterable[Content]:
+        """The documents of a part. Several threads call it at once."""
+        ...
+
+
+class UnusableFileError(Exception):
+    """A file that the corpus does without. The message is the reason, such as "not text"."""
+
+
+class ChangedPartError(Exception):
+    """A part whose documents are not those that the survey has read."""
+
+
+class Piece(NamedTuple):
+    """A document or a piece of one, and whether it has the document's beginning and its end."""
+
+    content: Content
+    opens: bool
+    closes: bool
+
+
+def reader_named(name: str) -> Reader:
+    return cast(Reader, importlib.import_module(READERS[name]))
+
+
+def reader_for(name: str, reading: Reading, *, remote: bool) -> Reader | None:
+    readers = map(reader_named, READERS)
+    return next((each for each in readers if remote == each.REMOTE and each.accepts(name, reading)), None)
+
+
+def is_remote(part: Part) -> bool:
+    return part.reader in READERS and reader_named(part.reader).REMOTE
+
+
+def pieces_of(part: Part, reading: Reading) -> Iterator[Piece]:
+    """The non-empty documents of a part, on its side of the held-out tail.
+
+    Raises:
+        ChangedPartError: its file has changed.
+        UserError, OSError: it cannot be read.
+    """
+    documents = list(reader_named(part.reader).read(part, reading))
+    if part.digest and digest_of(documents) != part.digest:
+        raise ChangedPartError(part.file)
+    cut = _tail_start(documents, part.tail)
+    for document in documents:
+        at = min(max(cut, 0), len(document))
+        cut -= len(document)
+        if part.is_tail and at < len(document):
+            yield Piece(document[at:], part.opens and at == 0, part.closes)
+        elif not part.is_tail and at > 0:
+            yield Piece(document[:at], part.opens, part.closes and at == len(document))
+
+
+def _tail_start(documents: Sequence[Content], share: float) -> int:
+    """The offset of the last `share` of the documents: between two of them if that is near, else at a line's start."""
+    total = sum(map(len, documents))
+    size = round(share * total)
+    wanted = total - size
+    start = 0
+    for document in documents:
+        stop = start + len(document)
+        if start <= wanted < stop:
+            if not isinstance(document, bytes):
+                return wanted
+            nearest = start if wanted - start <= stop - wanted else stop
+            if abs(nearest - wanted) <= size // 2:
+                return nearest
+            return start + boundary_before(document, wanted - start, min(LINE_BYTES, size // 2))
+        start = stop
+    return total
+
+
+def boundary_before(text: bytes, at: int, reach: int = LINE_BYTES) -> int:
+    """The last start of a line within `reach` bytes before `at`; or else that of a word, or of a character."""
+    first = max(0, at - reach)
+    if (line := text.rfind(b"\n", first, at)) >= 0:
+        return line + 1
+    if (space := text.rfind(b" ", first, at)) > 0:
+        return space
+    return character_start(text, at)
+
+
+def character_start(text: bytes, at: int) -> int:
+    """The start of the UTF-8 character that byte `at` belongs to."""
+    starts = (place for place in range(at, max(-1, at - 4), -1) if place >= len(text) or text[place] & 0xC0 != 0x80)
+    return next(starts, at)
+
+
+def cut_text(text: bytes, size: int) -> Iterator[bytes]:
+    """The text in pieces of at most `size` bytes, each cut by `boundary_before`."""
+    start = 0
+    while len(text) - start > size:
+        stop = boundary_before(text, start + size, size // 2)
+        yield text[start:stop]
+        start = stop
+    yield text[start:]

@@ -1,0 +1,129 @@
+"""The one reading of local inputs that precedes training. It finds their faults, sizes and hashes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from shoal.data.accounting import Place
+from shoal.data.shards import readers
+from shoal.data.shards.parts import Content, Part, Reading, digest_of, hash_of
+from shoal.data.shards.readers import UnusableFileError, character_start
+from shoal.data.splits import Splits
+from shoal.utils import progress
+
+NOT_RECORDS = "not a file of records"
+EXCERPTS = 8
+"""Excerpts per shard, by which its tokens are estimated."""
+EXCERPT_BYTES = 192
+LEAD_BYTES = 24
+"""The text before an excerpt that is kept with it, so that a word that is cut counts correctly."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Scanned:
+    """A part with its measures.
+
+    Args:
+        bytes: of its text, or the number of its ready ids.
+        documents: those that are not empty.
+        excerpts: each with its lead.
+    """
+
+    part: Part
+    bytes: int
+    documents: int = 0
+    has_ids: bool = False
+    excerpts: Sequence[tuple[str, str]] = ()
+
+    def divided(self, tail: float) -> tuple[Scanned, Scanned]:
+        """The part without the share `tail` at its end, and that end."""
+        nbytes = round(tail * self.bytes)
+        documents = round(tail * self.documents)
+        head = self.part.model_copy(update={"tail": tail})
+        return (
+            replace(self, part=head, bytes=self.bytes - nbytes, documents=self.documents - documents),
+            replace(self, part=head.model_copy(update={"is_tail": True}), bytes=nbytes, documents=documents),
+        )
+
+
+class Scanner:
+    """A reader of the files of one corpus, which counts in `accounting` what becomes of them."""
+
+    def __init__(self, splits: Splits, reading: Reading, total_bytes: int) -> None:
+        self.accounting = splits.accounting("document" if reading.records else "file")
+        self._splits = splits
+        self._reading = reading
+        self._total_bytes = total_bytes
+        self._done_bytes = 0
+        self._next_excerpt = reading.part_bytes // EXCERPTS // 2
+        self._trained = set[str]()
+
+    def scan(self, paths: Sequence[Path], *, held_out: bool = False) -> list[Scanned]:
+        """The parts of the files, without empty ones, and without the files that repeat another."""
+        scanned = list[Scanned]()
+        seen = set[str]() if held_out else self._trained
+        with progress.activity("reading the text") as show:
+            for path in paths:
+                size = path.stat().st_size
+                found = list[Scanned]()
+                done_bytes = 0
+                for each in self._parts_of(path):
+                    found.append(each)
+                    done_bytes = min(size, done_bytes + each.part.bytes)
+                    show(f"reading the text: {100 * (self._done_bytes + done_bytes) // max(1, self._total_bytes)} %")
+                self._done_bytes += size
+                if found and self._is_new(path, found, seen, held_out=held_out):
+                    scanned += found
+        return scanned
+
+    def _is_new(self, path: Path, found: Sequence[Scanned], seen: set[str], *, held_out: bool) -> bool:
+        digest = hash_of([each.part.digest for each in found])
+        count = sum(each.documents for each in found) if self._reading.records else 1
+        place = Place(self._splits.name(path))
+        if digest in seen:
+            self.accounting.drop(place, "a copy of another", count)
+            return False
+        seen.add(digest)
+        self.accounting.keep(place, held_out=held_out, count=count)
+        if held_out and digest in self._trained:
+            self.accounting.note(place, "in both the validation and the training data")
+        if found[0].part.place.get("damaged"):
+            self.accounting.note(place, "UTF-8 with damaged characters")
+        return True
+
+    def _parts_of(self, path: Path) -> Iterator[Scanned]:
+        reader = readers.reader_for(str(path), self._reading, remote=False)
+        if reader is None:
+            self.accounting.skip(self._splits.name(path), NOT_RECORDS)
+            return
+        try:
+            for part in reader.parts(str(path), self._reading):
+                documents = list(reader.read(part, self._reading))
+                filled = [document for document in documents if len(document)]
+                if self._reading.records and len(filled) < len(documents):
+                    self.accounting.drop(Place(self._splits.name(path)), "no text", len(documents) - len(filled))
+                if filled:
+                    yield Scanned(
+                        part=part.model_copy(update={"digest": digest_of(documents)}),
+                        bytes=sum(map(len, filled)),
+                        documents=len(filled),
+                        has_ids=not isinstance(filled[0], bytes),
+                        excerpts=self._excerpts(filled),
+                    )
+        except UnusableFileError as reason:
+            self.accounting.drop(Place(self._splits.name(path)), str(reason))
+
+    def _excerpts(self, documents: Sequence[Content]) -> list[tuple[str, str]]:
+        """The excerpts that begin in these documents. They are equally far apart throughout the corpus."""
+        text = b"".join(document for document in documents if isinstance(document, bytes))
+        excerpts = list[tuple[str, str]]()
+        while self._next_excerpt < len(text):
+            at = max(0, min(self._next_excerpt, len(text) - EXCERPT_BYTES))
+            places = (max(0, at - LEAD_BYTES), at, at + EXCERPT_BYTES)
+            first, start, stop = (character_start(text, place) for place in places)
+            excerpts.append((text[first:start].decode(errors="replace"), text[start:stop].decode(errors="replace")))
+            self._next_excerpt += max(1, self._reading.part_bytes // EXCERPTS)
+        self._next_excerpt -= len(text)
+        return excerpts

@@ -1,0 +1,241 @@
+"""The tokens of shards: one file for each in the cache, which is made from its origin or received from a member."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading  # noqa: TID251 - tokenising ahead changes no result
+import time  # noqa: TID251 - the deadline of a file lock
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from shoal.data import tokens
+from shoal.data.shards import readers
+from shoal.data.shards.index import Index
+from shoal.data.shards.parts import Shard
+from shoal.data.shards.tokenising import tokens_of
+from shoal.data.tokenizer import Tokenizer
+from shoal.errors import UserError
+from shoal.utils import cache, cgroups, progress
+from shoal.utils.files import duplicate, writing
+from shoal.utils.system import locked
+
+SUFFIX = ".shards"
+LOCK_S = 120.0
+"""The time to wait for another process that makes the same shard. It may have been suspended."""
+MOST_THREADS = 32
+_POLL_S = 0.02
+_BACKGROUND_NICENESS = 10
+
+
+class MissingShardError(UserError):
+    """A shard that is not on this machine, and cannot be made here."""
+
+
+class Store:
+    """The shards of an index on this machine, by their numbers.
+
+    Args:
+        kept: a run's own folder of shards, which is searched after the cache.
+    """
+
+    def __init__(self, index: Index, tokenizer: Tokenizer, kept: Path | None = None) -> None:
+        self.index = index
+        # A corpus from another machine has its own folder, so that it can neither read nor replace this user's shards.
+        name = index.digest if index.is_public else index.tokenizer
+        self.folder = cache.use(cache.cache_folder() / f"{name}{SUFFIX}")
+        self._tokenizer = tokenizer
+        self._kept = kept
+        self._mutex = threading.Lock()
+        self._queue = deque[int]()
+        self._threads = 0
+        self._failures = dict[int, Exception]()
+
+    def path(self, number: int) -> Path:
+        """The shard's file, or its place in the cache if there is none."""
+        name = f"{self.index.shards[number].key}.tokens"
+        cached = self.folder / name
+        if self._kept is not None and not cached.is_file() and (self._kept / name).is_file():
+            return self._kept / name
+        return cached
+
+    def has(self, number: int) -> bool:
+        return self.path(number).is_file()
+
+    def size(self, number: int) -> int:
+        return self.path(number).stat().st_size
+
+    def can_make(self, number: int) -> bool:
+        """Whether this machine knows the shard's origin."""
+        return bool(self.index.shards[number].parts)
+
+    def digest(self, number: int) -> str:
+        """A hash of the shard's tokens."""
+        return self._open(number).digest
+
+    def read(self, number: int) -> NDArray[Any]:
+        """The shard's tokens, which are made first if they are missing or damaged.
+
+        Raises:
+            UserError: as `make`.
+        """
+        return np.array(self._open(number).train)
+
+    def put(self, number: int, data: bytes) -> None:
+        """Store a token file that another member has sent.
+
+        Raises:
+            ValueError: it is damaged, or not this shard.
+            OSError: the cache cannot be written.
+        """
+        shard = self.index.shards[number]
+        found = tokens.parse(np.frombuffer(data, np.uint8), self.path(number))
+        if found is None or found.about != _about(shard) or not tokens.is_intact(found):
+            raise ValueError(f"the file is not shard {number}")
+        if found.train.max(initial=0) >= self.index.vocab:
+            raise ValueError(f"shard {number} has ids beyond the vocabulary")
+        if self.index.known_tokens(number) not in (None, len(found.train)):
+            raise ValueError(f"shard {number} has another length than in the index")
+        self.folder.mkdir(parents=True, exist_ok=True)
+        with writing(self.folder / self.path(number).name, durable=True) as temporary:
+            temporary.write_bytes(data)
+
+    def keep(self, numbers: Iterable[int], folder: Path) -> None:
+        """Make `folder` hold those of these shards that are here, and no others. They are linked where possible."""
+        paths = {path.name: path for path in map(self.path, numbers) if path.is_file()}
+        for name, path in paths.items():
+            if not (folder / name).is_file():
+                duplicate(path, folder / name, link=True)
+        for path in folder.glob("*"):
+            if path.name not in paths:
+                path.unlink()
+
+    def make(self, numbers: Iterable[int]) -> None:
+        """Tokenise those of these shards that are missing, on all cores.
+
+        Raises:
+            MissingShardError: one has no origin here, or its file has changed or gone.
+            UserError: an origin cannot be read, or the cache cannot be written.
+        """
+        missing = [number for number in numbers if not self.has(number)]
+        if not missing:
+            return
+        # Workers of one machine begin at different shards, instead of waiting for each other.
+        first = os.getpid() % len(missing)
+        pool = ThreadPoolExecutor(_thread_count(), "tokenising")
+        try:
+            results = pool.map(self._make, missing[first:] + missing[:first])
+            deque(progress.counted(results, "tokenising shards", len(missing)), maxlen=0)
+        finally:
+            pool.shutdown(cancel_futures=True)
+
+    def prepare(self, numbers: Sequence[int]) -> None:
+        """Have background threads make these shards, before those that were asked for earlier."""
+        wanted = [number for number in numbers if self.can_make(number) and not self.has(number)]
+        with self._mutex:
+            self._queue = deque(dict.fromkeys([*wanted, *self._queue]))
+            for number in wanted:
+                self._failures.pop(number, None)
+            while self._threads < min(len(self._queue), _thread_count()):
+                self._threads += 1
+                threading.Thread(target=self._work, name="tokenising ahead").start()
+
+    def failure(self, number: int) -> Exception | None:
+        """The error with which the background threads have failed to make a shard."""
+        return self._failures.get(number)
+
+    def _work(self) -> None:
+        """A background thread, which yields to training. When the process exits, it only completes its shard."""
+        if sys.platform == "linux":  # elsewhere the priority is that of the whole process
+            with suppress(OSError):
+                os.nice(_BACKGROUND_NICENESS)
+        while True:
+            with self._mutex:
+                if not self._queue or not threading.main_thread().is_alive():
+                    self._threads -= 1
+                    return
+                number = self._queue.popleft()
+            try:
+                self._make(number)
+            except Exception as error:  # whoever needs the shard tries again, and gets the error
+                self._failures[number] = error
+
+    def _open(self, number: int) -> tokens.Tokens:
+        path = self.path(number)
+        found = tokens.read(path)
+        if found is None:
+            with suppress(OSError):
+                path.unlink()
+            self._make(number)
+            found = tokens.read(self.path(number))
+        if found is None:
+            raise MissingShardError("a shard is damaged", file=str(path), hint="delete it")
+        return found
+
+    def _make(self, number: int) -> None:
+        shard = self.index.shards[number]
+        if self.has(number):
+            return
+        if not shard.parts:
+            raise MissingShardError(f"shard {number} of the run's text is not on this machine", key="data.files")
+        try:
+            with self._claimed(shard):
+                if not self.has(number):
+                    writer = tokens.Verbatim(self.index.vocab)
+                    tokens.write(self.path(number), [self._tokens_of(shard)], [], writer, _about(shard))
+        except OSError as error:
+            problem = f"cannot be written: {error.strerror}"
+            raise UserError(problem, file=str(self.folder), hint="see what `shoal cache` can free") from error
+
+    def _tokens_of(self, shard: Shard) -> list[NDArray[Any]]:
+        made = list[NDArray[Any]]()
+        for part in shard.parts:
+            try:
+                made += tokens_of(part, self.index, self._tokenizer)
+            except (readers.ChangedPartError, readers.UnusableFileError, OSError, UserError) as error:
+                if readers.is_remote(part) and isinstance(error, OSError):
+                    raise UserError(f"cannot be read: {error}", key="data.files", value=part.file) from error
+                if readers.is_remote(part) or (isinstance(error, UserError) and error.key == "data.tokenizer"):
+                    raise
+                raise changed_input(part.file, error) from error
+        return made
+
+    @contextmanager
+    def _claimed(self, shard: Shard) -> Iterator[None]:
+        """A context in which no other thread or process makes this shard. Many shards share one lock."""
+        lock = self.folder / "locks" / shard.key[:2]
+        lock.parent.mkdir(parents=True, exist_ok=True)
+        lock.touch()
+        deadline = time.monotonic() + LOCK_S
+        while True:
+            with locked(lock) as acquired:
+                if acquired or time.monotonic() > deadline:
+                    for leftover in self.folder.glob(f".*.{shard.key}.tokens.part") if acquired else ():
+                        leftover.unlink(missing_ok=True)  # of a process that was killed
+                    yield
+                    return
+            time.sleep(_POLL_S)
+
+
+def changed_input(file: str, error: Exception | None = None) -> MissingShardError:
+    """The error for a local file from which a shard can no longer be made."""
+    state = "has changed since the run began" if os.path.exists(file) else "is missing"
+    if isinstance(error, OSError) and not isinstance(error, FileNotFoundError):
+        state = f"cannot be read or unpacked ({error.strerror})"
+    problem = f"{file} {state}, and the run needs text from it that is not in the cache"
+    return MissingShardError(problem, key="data.files", hint="restore the file and resume, or start a new run")
+
+
+def _about(shard: Shard) -> dict[str, str]:
+    return {"shard": shard.key}
+
+
+def _thread_count() -> int:
+    return min(MOST_THREADS, len(cgroups.processors()))

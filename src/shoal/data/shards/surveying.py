@@ -1,0 +1,266 @@
+"""The survey of a corpus: its shards, its held-out text and its accounting, which need no tokenizer."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, NoReturn
+
+from shoal.data import documents, formats, tokens
+from shoal.data.accounting import Accounting
+from shoal.data.shards import readers
+from shoal.data.shards.parts import Reading, Shard, Stored, hash_of
+from shoal.data.shards.readers import NOT_TEXT
+from shoal.data.shards.scanning import NOT_RECORDS, Scanned, Scanner
+from shoal.data.splits import Splits, find_files, find_splits
+from shoal.errors import UserError
+from shoal.utils import cache
+from shoal.utils.files import write_whole
+
+FORMAT = 1
+"""Cache version. Increase it when the same files would give other shards."""
+SUFFIX = ".survey"
+SMALL_BYTES = 16 * 10**6
+"""A corpus of up to this much text is tokenised at once, and shuffled as a whole."""
+LEAST_SHARD_BYTES = 1 << 18
+HELD_OUT_BYTES = 2 * 10**6
+"""The most that a larger corpus holds out. Validation files may have twice as much."""
+_SOURCES = {False: 128, True: 8}
+"""The shards from which held-out text or a sample is taken, by whether each must be downloaded."""
+_SAMPLE_PIECE_BYTES = 4096
+
+
+class Measured(Stored):
+    """A shard with the measures by which its tokens are estimated.
+
+    Args:
+        beginnings, ends: of documents.
+        has_ids: it has ready tokens instead of text.
+        excerpts: see `shoal.data.shards.scanning`. A remote shard has none.
+    """
+
+    shard: Shard
+    beginnings: int
+    ends: int
+    has_ids: bool
+    excerpts: tuple[tuple[str, str], ...]
+
+    @classmethod
+    def of(cls, group: Sequence[Scanned]) -> Measured:
+        return cls(
+            shard=Shard.of([each.part for each in group], sum(each.bytes for each in group)),
+            beginnings=sum(each.documents for each in group if each.part.opens),
+            ends=sum(each.documents for each in group if each.part.closes),
+            has_ids=all(each.has_ids for each in group),
+            excerpts=tuple(excerpt for each in group for excerpt in each.excerpts),
+        )
+
+
+class Survey(Stored):
+    """The shards of a corpus, in the order of its files.
+
+    Args:
+        key: a hash of the files' paths, sizes and times, and of the settings.
+        validation: the held-out shard comes from validation files.
+        accounting: as `Accounting.to_json` gives it.
+    """
+
+    key: str
+    reading: Reading
+    train: tuple[Measured, ...]
+    held_out: Shard | None
+    validation: bool
+    accounting: dict[str, Any] | None
+
+    @property
+    def bytes(self) -> int:
+        """The size of the training text, or the number of ready ids."""
+        return sum(each.shard.bytes for each in self.train)
+
+    @property
+    def has_ids(self) -> bool:
+        return any(each.has_ids for each in self.train)
+
+    @property
+    def is_remote(self) -> bool:
+        return any(readers.is_remote(each.shard.parts[0]) for each in self.train)
+
+    def sample(self, nbytes: int) -> Iterator[str]:
+        """About `nbytes` of the training text, in short pieces from all over the corpus. It is always the same."""
+        count = min(len(self.train), max(_SOURCES[self.is_remote], math.ceil(nbytes * len(self.train) / self.bytes)))
+        shards = [self.train[(2 * number + 1) * len(self.train) // (2 * count)].shard for number in range(count)]
+        share = nbytes / sum(shard.bytes for shard in shards)
+        owed_bytes = 0.0
+        with readable():
+            for part in (part for shard in shards for part in shard.parts):
+                texts = (piece.content for piece in readers.pieces_of(part, self.reading))
+                for text in (text for text in texts if isinstance(text, bytes)):
+                    for piece in readers.cut_text(text, _SAMPLE_PIECE_BYTES):
+                        owed_bytes += share * len(piece)
+                        if owed_bytes > 0:
+                            owed_bytes -= len(piece)
+                            yield piece.decode(errors="replace")
+
+
+def survey(
+    files: Sequence[str],
+    base: Path,
+    *,
+    validation: Sequence[str] | None = None,
+    fields: Sequence[str] | None = None,
+    encoding: str | None = None,
+    held_out: float = 0.05,
+) -> Survey:
+    """The survey of the inputs that a job's ``[data]`` table names. It is read from the cache, or written there.
+
+    Raises:
+        UserError: an input is missing or cannot be read, or there is no text.
+    """
+    reading = Reading(fields=None if fields is None else tuple(fields), encoding=documents.checked(encoding))
+    local = local_names(files)
+    local_validation = local_names(validation or ())
+    remote = sorted({*files} - {*local}, key=files.index)
+    remote_validation = sorted({*(validation or ())} - {*local_validation})
+    with readable():
+        splits = _splits(local, local_validation, base, held_out=0.0 if remote else held_out, records=bool(fields))
+        settings = (FORMAT, reading, float(held_out), remote, remote_validation, SMALL_BYTES, LEAST_SHARD_BYTES)
+        key = tokens.key_of([*splits.train, *splits.validation], len(splits.train), len(splits.skipped), *settings)
+        path = cache.use(cache.cache_folder() / f"{key}{SUFFIX}")
+        with suppress(OSError, ValueError):
+            return _read(path)
+        made = _survey(key, splits, (remote, remote_validation), reading, held_out)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_whole(path, made.model_dump_json(exclude_defaults=True))
+    return made
+
+
+@contextmanager
+def readable() -> Iterator[None]:
+    """A context that turns the failure to read an input or to write the cache into a `UserError`."""
+    try:
+        yield
+    except readers.ChangedPartError as error:
+        problem = "it has changed while it was read"
+        raise UserError(problem, key="data.files", value=str(error), hint="start again once it is complete") from error
+    except OSError as error:
+        problem = f"cannot be read or cached: {error.strerror}"
+        raise UserError(problem, key="data.files", value=str(error.filename or cache.cache_folder())) from error
+
+
+@lru_cache(maxsize=1)
+def _read(path: Path) -> Survey:
+    return Survey.model_validate_json(path.read_bytes())
+
+
+def local_names(names: Sequence[str]) -> list[str]:
+    """Those entries of ``data.files`` that are paths or globs, and not names of remote inputs."""
+    return [name for name in names if readers.reader_for(name, Reading(), remote=True) is None]
+
+
+def _splits(files: Sequence[str], validation: Sequence[str], base: Path, *, held_out: float, records: bool) -> Splits:
+    if not files:
+        held = find_files(validation, base, key="data.validation", ignoring=True) if validation else []
+        return Splits(train=[], validation=held)
+    return find_splits(files, validation, base, held_out=held_out, records=records, ignoring=True)
+
+
+def _survey(
+    key: str, splits: Splits, remote: tuple[Sequence[str], Sequence[str]], reading: Reading, share: float
+) -> Survey:
+    total_bytes = sum(path.stat().st_size for path in (*splits.train, *splits.validation))
+    records = reading.fields is not None or all(map(formats.reader, splits.train))
+    reading = reading.model_copy(update={"records": records, "part_bytes": shard_bytes(total_bytes)})
+    scanner = Scanner(splits, reading, total_bytes)
+    train = scanner.scan(splits.train) + _listed(remote[0], reading)
+    if not train:
+        _refuse_empty(splits.train, scanner.accounting)
+    groups = list(_grouped(train, reading.part_bytes))
+    validation = bool(splits.validation or remote[1])
+    if validation:
+        held = _bounded(scanner.scan(splits.validation, held_out=True) + _listed(remote[1], reading))
+    else:
+        held = _take_held_out(groups, share)
+    return Survey(
+        key=key,
+        reading=reading,
+        train=tuple(map(Measured.of, groups)),
+        held_out=Measured.of(held).shard if held else None,
+        validation=validation,
+        accounting=None if remote[0] else scanner.accounting.to_json(),
+    )
+
+
+def shard_bytes(total_bytes: int) -> int:
+    """The size of a corpus's shards: a power of two that grows with the square root, as their number does."""
+    return max(LEAST_SHARD_BYTES, 1 << math.ceil(math.log2(128 * max(1, total_bytes)) / 2))
+
+
+def _listed(names: Sequence[str], reading: Reading) -> list[Scanned]:
+    """The parts of remote inputs, which are not read yet."""
+    listed = list[Scanned]()
+    for name in names:
+        reader = readers.reader_for(name, reading, remote=True)
+        assert reader is not None, f"{name} was accepted"
+        listed += [Scanned(part=part, bytes=part.bytes) for part in reader.parts(name, reading) if part.bytes]
+    return listed
+
+
+def _refuse_empty(paths: Sequence[Path], accounting: Accounting) -> NoReturn:
+    if NOT_RECORDS in accounting.skipped and not accounting.dropped:
+        raise UserError("no file holds records", key="data.fields", hint="leave it out for plain text")
+    if NOT_TEXT in accounting.dropped:
+        documents.refuse_binary([path for path in paths if path.stat().st_size])
+    raise UserError("there is no text", key="data.files", hint="are the files or their texts empty?")
+
+
+def _grouped(parts: Sequence[Scanned], size: int) -> Iterator[list[Scanned]]:
+    """Neighbouring parts in groups of about `size` bytes.
+
+    A part's hash decides whether a group ends with it, so that a new file changes only the groups near it.
+    """
+    group = list[Scanned]()
+    nbytes = 0
+    for each in parts:
+        if group and each.bytes >= size // 2:
+            yield group
+            group = []
+            nbytes = 0
+        group.append(each)
+        nbytes += each.bytes
+        is_end = int(hash_of(each.part.identity)[:8], 16) / 16**8 < 2 * each.bytes / size
+        if nbytes >= 2 * size or (nbytes >= size // 2 and is_end):
+            yield group
+            group = []
+            nbytes = 0
+    if group:
+        yield group
+
+
+def _take_held_out(groups: Sequence[list[Scanned]], share: float) -> list[Scanned]:
+    """Remove the last `share` of each group, and return it. Of a large corpus, only some groups give a little."""
+    chosen = groups
+    most_bytes = math.inf
+    total_bytes = sum(each.bytes for group in groups for each in group)
+    is_remote = readers.is_remote(groups[-1][0].part)
+    if total_bytes > SMALL_BYTES and (is_remote or share * total_bytes > HELD_OUT_BYTES):
+        chosen = sorted(groups, key=lambda group: hash_of(group[0].part.identity))[: _SOURCES[is_remote]]
+        most_bytes = HELD_OUT_BYTES / _SOURCES[is_remote]
+    held = list[Scanned]()
+    for group in chosen:
+        quota = room = min(most_bytes, share * sum(each.bytes for each in group))
+        while len(group) > 1 and group[-1].bytes <= room:
+            room -= group[-1].bytes
+            held.append(group.pop())
+        if room > quota / 4:
+            group[-1], tail = group[-1].divided(room / group[-1].bytes)
+            held.append(tail)
+    return held
+
+
+def _bounded(parts: Sequence[Scanned]) -> list[Scanned]:
+    """The parts of validation files, or evenly spaced ones if they are too large."""
+    stride = math.ceil(sum(each.bytes for each in parts) / (2 * HELD_OUT_BYTES))
+    return list(parts[:: max(1, stride)])

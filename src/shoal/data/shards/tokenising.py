@@ -1,0 +1,62 @@
+"""The tokens of a part."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from shoal.data import tokens
+from shoal.data.shards import readers
+from shoal.data.shards.index import Index
+from shoal.data.shards.parts import Part
+from shoal.data.shards.readers import Piece
+from shoal.data.tokenizer import Tokenizer
+from shoal.errors import UserError
+
+BATCH_BYTES = 1 << 18
+"""The text for one call of the tokenizer, which needs about 100 times as much memory. Longer documents are cut."""
+
+
+def tokens_of(part: Part, index: Index, tokenizer: Tokenizer) -> Iterator[NDArray[Any]]:
+    """The ids of a part's documents, each between those for the beginning and the end of a text.
+
+    Raises:
+        UserError: ready ids are beyond the vocabulary, or as `readers.pieces_of`.
+    """
+    dtype = tokens.dtype_for(index.vocab)
+    begin = np.array(index.begin, dtype)
+    end = np.array(index.end, dtype)
+    for batch in _batches(readers.pieces_of(part, index.reading)):
+        encoded = iter(tokenizer.encode_each([piece.content for piece in batch if isinstance(piece.content, bytes)]))
+        arrays = list[NDArray[Any]]()
+        for content, opens, closes in batch:
+            ids = next(encoded) if isinstance(content, bytes) else _checked(content, part, index.vocab)
+            arrays += [begin] * opens + [ids.astype(dtype)] + [end] * closes
+        yield np.concatenate(arrays)
+
+
+def _batches(documents: Iterable[Piece]) -> Iterator[list[Piece]]:
+    batch = list[Piece]()
+    nbytes = 0
+    for content, opens, closes in documents:
+        pieces = list(readers.cut_text(content, BATCH_BYTES)) if isinstance(content, bytes) else [content]
+        for number, piece in enumerate(pieces, 1):
+            if batch and nbytes + len(piece) > BATCH_BYTES:
+                yield batch
+                batch = []
+                nbytes = 0
+            batch.append(Piece(piece, opens and number == 1, closes and number == len(pieces)))
+            nbytes += len(piece)
+    if batch:
+        yield batch
+
+
+def _checked(ids: NDArray[Any], part: Part, vocab: int) -> NDArray[Any]:
+    if ids.min() < 0 or ids.max() >= vocab:
+        token = ids.min() if ids.min() < 0 else ids.max()
+        problem = f"{part.file} has token {token}, but the tokenizer's vocabulary has only {vocab}"
+        raise UserError(problem, key="data.tokenizer", hint="name the tokenizer that the file was made with")
+    return ids
