@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
-import random
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from shoal.errors import UserError
 from shoal.utils.files import write_whole
@@ -75,7 +76,7 @@ def train_tokenizer(texts: Iterable[str], vocab: int, folder: Path) -> int:
 def _sample(texts: Iterable[str]) -> list[str]:
     """As many random pieces of `texts` as `DISTINCT_BYTES` allows."""
     pieces = [*_pieces(texts)]
-    random.Random(0).shuffle(pieces)
+    pieces = [pieces[index] for index in np.random.default_rng(0).permutation(len(pieces))]
     known = set[str]()
     distinct_bytes = 0
     for count, piece in enumerate(pieces, 1):
@@ -88,7 +89,7 @@ def _sample(texts: Iterable[str]) -> list[str]:
 
 
 def _pieces(texts: Iterable[str]) -> Iterator[str]:
-    """The first `SAMPLE_BYTES` in pieces, without the end-of-text tokens that some corpora spell out between their documents."""
+    """The first `SAMPLE_BYTES` in pieces, without the end-of-text tokens that some corpora spell out."""
     remaining = SAMPLE_BYTES
     for text in texts:
         for document in text[:remaining].split(END_OF_TEXT):
