@@ -195,6 +195,11 @@ def _copy_of(job: Job) -> Path | None:
     return next((copy for copy in copies if copy.is_file()), None)
 
 
+def has_index(job: Job) -> bool:
+    """Whether the job's run has kept an index of shards."""
+    return (copy := _copy_of(job)) is not None and copy.name == KEPT_INDEX
+
+
 def with_index_file(job: Job, path: str) -> Job:
     """`job` with its shards in an index file, which fixes how they are read and what is held out."""
     return job.with_values({"data.files": [path], "data.validation": None, "data.encoding": None, "data.fields": None})

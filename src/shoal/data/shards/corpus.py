@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from functools import cached_property, lru_cache
 from itertools import accumulate
 from pathlib import Path
@@ -16,7 +15,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from shoal.data import text
-from shoal.data.accounting import Accounting
 from shoal.data.corpus import Corpus, Example
 from shoal.data.packing import IGNORE
 from shoal.data.shards.index import Index, window_of
@@ -122,18 +120,13 @@ class ShardedCorpus(Corpus):
         self.vocab = tokenizer.vocab
         self.end = tokenizer.end
         self.largest = index.largest
+        self.accounting = index.counts()
 
     @cached_property
     def held_out(self) -> Windows:  # pyright: ignore[reportIncompatibleVariableOverride]
         number = self.index.held_out
         row = np.empty(0, np.uint8) if number is None else self.store.read(number)
         return Windows(row, self.index.sequence, next(iter(self.index.begin), None))
-
-    @cached_property
-    def accounting(self) -> Accounting | None:
-        with suppress(LookupError, TypeError, ValueError, AttributeError):
-            return Accounting.from_json(self.index.accounting or {})
-        return None
 
     def examples(self, count: int, *, held_out: bool = False) -> list[Example]:
         return text.window_examples(self.held_out if held_out else self.train, self.tokenizer, count)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import cached_property, lru_cache
 from itertools import accumulate
 from pathlib import Path
@@ -18,6 +19,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 from pydantic import Field, NonNegativeInt, model_validator
 
 from shoal.data import order, tokens
+from shoal.data.accounting import Accounting
 from shoal.data.shards import readers
 from shoal.data.shards.parts import HASH, Reading, Shard, Stored, hash_of
 from shoal.errors import UserError
@@ -133,7 +135,16 @@ class Index(Stored):
             shard if all(map(readers.is_remote, shard.parts)) else shard.model_copy(update={"parts": ()})
             for shard in self.shards
         )
-        return self.with_values(shards=shards, accounting=None, is_public=True)
+        accounting = self.counts()
+        if accounting is not None:
+            accounting.rename(lambda _: "a file")
+        return self.with_values(shards=shards, accounting=accounting and accounting.to_json(), is_public=True)
+
+    def counts(self) -> Accounting | None:
+        """The `accounting`, unless it is missing or malformed."""
+        with suppress(LookupError, TypeError, ValueError, AttributeError):
+            return Accounting.from_json(self.accounting or {})
+        return None
 
     @cached_property
     def digest(self) -> str:
@@ -216,6 +227,16 @@ class Index(Stored):
         start = position - offset + starts[place]
         number = numbers[place]
         return Block(number, start, start + self.sizes[number], self.blocks[number].shards)
+
+    def shards_between(self, seed: int, start: int, stop: int) -> list[int]:
+        """The shards for the positions `start` to `stop` of the endless order, as they are needed."""
+        numbers = dict[int, None]()
+        position = start
+        while position < min(stop, start + 2 * self.windows):  # that includes a whole pass
+            block = self.block_at(seed, position)
+            numbers |= dict.fromkeys(block.shards)
+            position = block.stop
+        return list(numbers)
 
     def ids_at(self, seed: int, start: int, stop: int) -> list[int]:
         """The ids of the windows at the positions `start` to `stop` of the endless order."""

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from shoal.data import tokens
 from shoal.data.shards import readers
 from shoal.data.shards.index import Index
-from shoal.data.shards.parts import Shard
+from shoal.data.shards.parts import Part, Shard
 from shoal.data.shards.tokenising import tokens_of
 from shoal.data.tokenizer import Tokenizer
 from shoal.errors import UserError
@@ -136,6 +136,18 @@ class Store:
         finally:
             pool.shutdown(cancel_futures=True)
 
+    def check(self, numbers: Sequence[int]) -> None:
+        """Check that the local files still have the text of those of these shards that are missing.
+
+        Raises:
+            MissingShardError: one has changed or gone.
+        """
+        parts = [part for number in numbers if not self.has(number) for part in self.index.shards[number].parts]
+        for part in progress.counted(parts, "checking the text", len(parts)):
+            if not readers.is_remote(part):
+                with _origin(part):
+                    deque(readers.pieces_of(part, self.index.reading), maxlen=0)
+
     def prepare(self, numbers: Sequence[int]) -> None:
         """Have background threads make these shards, before those that were asked for earlier."""
         wanted = [number for number in numbers if self.can_make(number) and not self.has(number)]
@@ -197,14 +209,8 @@ class Store:
     def _tokens_of(self, shard: Shard) -> list[NDArray[Any]]:
         made = list[NDArray[Any]]()
         for part in shard.parts:
-            try:
+            with _origin(part):
                 made += tokens_of(part, self.index, self._tokenizer)
-            except (readers.ChangedPartError, readers.UnusableFileError, OSError, UserError) as error:
-                if readers.is_remote(part) and isinstance(error, OSError):
-                    raise UserError(f"cannot be read: {error}", key="data.files", value=part.file) from error
-                if readers.is_remote(part) or (isinstance(error, UserError) and error.key == "data.tokenizer"):
-                    raise
-                raise changed_input(part.file, error) from error
         return made
 
     @contextmanager
@@ -224,13 +230,21 @@ class Store:
             time.sleep(_POLL_S)
 
 
-def changed_input(file: str, error: Exception | None = None) -> MissingShardError:
-    """The error for a local file from which a shard can no longer be made."""
-    state = "has changed since the run began" if os.path.exists(file) else "is missing"
-    if isinstance(error, OSError) and not isinstance(error, FileNotFoundError):
-        state = f"cannot be read or unpacked ({error.strerror})"
-    problem = f"{file} {state}, and the run needs text from it that is not in the cache"
-    return MissingShardError(problem, key="data.files", hint="restore the file and resume, or start a new run")
+@contextmanager
+def _origin(part: Part) -> Iterator[None]:
+    """A context that explains why a part cannot be read. A local one could be read when the index was made."""
+    try:
+        yield
+    except (readers.ChangedPartError, readers.UnusableFileError, OSError, UserError) as error:
+        is_remote = readers.is_remote(part)
+        if isinstance(error, UserError) and (is_remote or error.key == "data.tokenizer"):
+            raise
+        if is_remote or (isinstance(error, OSError) and not isinstance(error, FileNotFoundError)):
+            raise UserError(f"cannot be read or cached: {error}", key="data.files", value=part.file) from error
+        state = "has changed since the run began" if os.path.exists(part.file) else "is missing"
+        problem = f"{part.file} {state}, and the run needs text from it that is not in the cache"
+        hint = "restore the file and resume, or start a new run"
+        raise MissingShardError(problem, key="data.files", hint=hint) from error
 
 
 def _about(shard: Shard) -> dict[str, str]:

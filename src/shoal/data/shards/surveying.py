@@ -247,7 +247,7 @@ def _take_held_out(groups: Sequence[list[Scanned]], share: float) -> list[Scanne
     is_remote = readers.is_remote(groups[-1][0].part)
     if total_bytes > SMALL_BYTES and (is_remote or share * total_bytes > HELD_OUT_BYTES):
         chosen = sorted(groups, key=lambda group: hash_of(group[0].part.identity))[: _SOURCES[is_remote]]
-        most_bytes = HELD_OUT_BYTES / _SOURCES[is_remote]
+        most_bytes = HELD_OUT_BYTES / len(chosen)
     held = list[Scanned]()
     for group in chosen:
         quota = room = min(most_bytes, share * sum(each.bytes for each in group))

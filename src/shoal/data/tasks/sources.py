@@ -83,7 +83,7 @@ def load_sequences(
     if source == "stdlib":
         splits = Splits(train=stdlib.sources())
     else:
-        splits = find_splits(files, validation, base, held_out=held_out, records=records)
+        splits = find_splits(files, validation, base, held_out=held_out, records=records, ignoring=source == "shards")
     settings = {"task": task, "vocab": words.vocab, "pad": 0}
     if layout.has_bytes:
         settings["separator"] = 256  # at least

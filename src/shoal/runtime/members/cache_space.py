@@ -31,6 +31,7 @@ FRESH_S = 600.0
 IN_USE = "in use"
 _DOWNLOAD = re.compile(r"[0-9a-f]{64}\.[a-z.]+")
 _KINDS = {".pretrained": "model", ".safetensors": "model", ".adapter": "adapter", ".tokens": "tokens"}
+_KINDS |= {".shards": "shards", ".index": "index", ".survey": "index", ".unpacked": "text"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

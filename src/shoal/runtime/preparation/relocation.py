@@ -72,13 +72,15 @@ def store(job: Job, folder: RunFolder, world: str, *, skeleton: Sequence[partial
         partial.keep(published.model_folder(job), root / inputs.PRETRAINED, skeleton)
     if earlier is not None and inputs.reads_copy(job):
         stamp = earlier.stamp
+        files = earlier.files
     else:
         stamp = inputs.stamp_of(job)
+        files = absolute(job.data.files, job.base)
         _keep_tokens(job, corpus, root / inputs.TOKENS, hosted=world == "open")
     record = Record(
         world=world,
         run_folder=str(folder.root.resolve()),
-        files=absolute(job.data.files, job.base),
+        files=files,
         stamp=stamp,
         digest=inputs.contents_of(job) if job.data.private else corpus.digest(),
         outline=outline,

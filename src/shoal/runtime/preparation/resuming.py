@@ -17,8 +17,10 @@ from typing import Literal
 from shoal import job as jobs
 from shoal.core import inputs, loading
 from shoal.core.state import checkpoint
+from shoal.data.shards import ShardedCorpus
+from shoal.data.tokenizer import load_tokenizer
 from shoal.errors import Notice, UserError
-from shoal.job import Job
+from shoal.job import Job, published
 from shoal.job.paths import DATA_KEYS, LOCAL_KEYS, MODEL_KEYS, PATH_KEYS, absolute, paths_of, value_of
 from shoal.job.stored import load_stored, resumed
 from shoal.runtime.loop.resume_checks import refuse_other_job, trained_by
@@ -87,7 +89,7 @@ def request(
     else:
         chosen = _best(candidates, as_written=True) or candidates[0]
     _refuse_other_inputs(chosen, as_written=world != "open")
-    return _with_copy_of_missing_data(chosen)
+    return _with_same_shards(_with_kept_data(chosen))
 
 
 def _is_run(folder: RunFolder) -> bool:
@@ -132,7 +134,7 @@ def _named(folder: RunFolder, overrides: Sequence[str], world: World) -> Request
     if world == "open" and chosen.stored is not None and chosen.stored.data.private != job.data.private:
         raise job.error("data.private", "the members have joined with the other value", hint="start a new run")
     _refuse_other_inputs(chosen, as_written=world != "open")
-    return chosen
+    return _with_same_shards(chosen)
 
 
 def _candidate(job: Job, folder: RunFolder, world: World, *, elastic: bool) -> Request:
@@ -283,12 +285,36 @@ def _refuse_other_inputs(chosen: Request, *, as_written: bool) -> None:
         raise UserError(problem, file=str(folder.checkpoints), key=key, value=value_of(job, key), hint=hint)
 
 
-def _with_copy_of_missing_data(chosen: Request) -> Request:
-    """A job file's run continues with its data as it is now, and with the run's copy only if that is gone."""
+def _with_kept_data(chosen: Request) -> Request:
+    """A job file's run continues with its data as it is now, and with the run's copy only if that is gone.
+
+    A run that has trained on shards always continues with its own index of them.
+    """
     stored = chosen.stored
-    if stored is None or inputs.stamp_of(chosen.job) is not None or _other_key(chosen, DATA_KEYS, as_written=True):
+    if stored is None or chosen.folder is None:
+        return chosen
+    has_shards = inputs.has_index(stored) and bool(checkpoint.committed(chosen.folder.checkpoints))
+    keys = [key for key in DATA_KEYS if key != "data.tokenizer" or not has_shards]  # it may be the run's copy
+    if (not has_shards and inputs.stamp_of(chosen.job) is not None) or _other_key(chosen, keys, as_written=True):
+        return chosen
+    if has_shards and not _has_same_tokenizer(chosen.job, stored):
         return chosen
     return replace(chosen, job=chosen.job.with_inputs(stored.inputs))
+
+
+def _has_same_tokenizer(job: Job, stored: Job) -> bool:
+    with suppress(UserError):
+        return len({load_tokenizer(published.tokenizer(each), each.base).digest for each in (job, stored)}) == 1
+    return False
+
+
+def _with_same_shards(chosen: Request) -> Request:
+    """Files that were copied or touched, and have the same text, are the origin of the run's shards again."""
+    job = chosen.job
+    if not inputs.has_index(job) or not inputs.reads_copy(job) or inputs.stamp_of(job) is None:
+        return chosen
+    anew = replace(chosen, job=job.with_inputs(None))
+    return anew if _has_same_corpus(anew) else chosen
 
 
 def names_other_data(chosen: Request) -> bool:
@@ -308,7 +334,7 @@ def note_changed_data(job: Job, folder: RunFolder) -> None:
     files = ", ".join(job.data.files)
     if inputs.reads_copy(job):
         state = "is missing" if stamp is None else "has been modified"
-        text = f"{files} {state}: the run continues with its own copy of the earlier data"
+        text = f"{files} {state}: the run continues with {_kept_data(job, folder, record)}"
     elif record.world != "open":
         return  # the workers compare the data with their checkpoint's
     elif record.digest != (inputs.contents_of(job) if job.data.private else loading.load_corpus(job).digest()):
@@ -316,6 +342,21 @@ def note_changed_data(job: Job, folder: RunFolder) -> None:
     else:
         return
     warnings.warn(f"data.files: {text}", Notice, stacklevel=2)
+
+
+def _kept_data(job: Job, folder: RunFolder, record: inputs.Record) -> str:
+    """A description of the data with which a run continues after its files have changed.
+
+    Raises:
+        UserError: its remaining steps need a shard that can no longer be made, and it has no members to get it from.
+    """
+    corpus = loading.load_corpus(job) if inputs.has_index(job) else None
+    if not isinstance(corpus, ShardedCorpus) or corpus.index.is_exact:
+        return "its own copy of the earlier data"
+    if record.world != "open":
+        start = max(checkpoint.committed(folder.checkpoints), default=0) * job.batch.size
+        corpus.store.check(corpus.index.shards_between(job.run.seed, start, job.run.steps * job.batch.size))
+    return "the earlier text, as far as the cache and the unchanged files have it"
 
 
 def refuse_other_classes(job: Job, folder: RunFolder) -> None:

@@ -1,0 +1,91 @@
+"""Runs on a corpus of several blocks: their order, and what they do when their files or the cache change."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sharded import shrink, write_texts
+from shoal.data.shards import indexing
+from shoal.errors import Notice
+from shoal.utils.cache import disk_bytes
+from task_jobs import write_job
+
+pytestmark = pytest.mark.system
+
+Shoal = Callable[..., Any]
+RUN = "runs/job-virtual/1"
+STEPS = 6
+"""They take the first three of a dozen blocks."""
+
+
+@pytest.fixture(autouse=True)
+def _project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shrink(monkeypatch)
+    monkeypatch.setattr(indexing, "BLOCK_SHARDS", 2)
+    monkeypatch.setattr(indexing, "FEWEST_BLOCK_SHARDS", 2)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    write_texts(tmp_path / "project" / "text", 6, 16_000)
+    monkeypatch.chdir(tmp_path / "project")
+    keys = {"model.args.width": 8, "model.args.layers": 1, "model.args.heads": 1, "plan.execution": "modules"}
+    keys |= {"data.source": "shards", "data.files": ["text"], "data.sequence": 64, "batch.size": 64}
+    keys |= {"run.steps": STEPS, "run.sample": 0, "run.eval_batches": 1, "run.log_every": 1, "run.precision": "float64"}
+    write_job(Path(), keys | {"schedule.warmup": 0, "batch.micro": 32})
+
+
+def final_loss(shoal: Shoal, *words: object) -> float:
+    ran = shoal(*words, "--json")
+    assert ran.status == 0, ran.err
+    return json.loads(ran.out.splitlines()[-1])["held_out_loss"]
+
+
+def begin(shoal: Shoal) -> float:
+    """Stop a run in its first block, and return the loss of one that was not stopped."""
+    final_loss(shoal, "simulate", "job.toml", "--workers", 1, "--steps", 1)
+    loss = final_loss(shoal, "simulate", "job.toml", "--workers", 1, "--set", "name=whole")
+    shutil.rmtree("../cache")
+    return loss
+
+
+def test_the_order_is_the_same_for_any_workers_and_after_resuming_a_copy(
+    shoal: Shoal, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loss = begin(shoal)
+    assert final_loss(shoal, "train", "job.toml", "--workers", 2) == pytest.approx(loss, rel=1e-9)
+    kinds = {entry["kind"] for entry in json.loads(shoal("cache", "--json").out)["entries"]}
+    assert {"shards", "index"} <= kinds
+    assert disk_bytes(Path(RUN, "inputs", "shards")) < disk_bytes(Path("text")) / 4
+    shutil.copytree(".", "../copy", copy_function=shutil.copyfile)
+    monkeypatch.chdir("../copy")
+    shutil.rmtree("../project")
+    shutil.rmtree("../cache")
+    assert final_loss(shoal, "simulate", RUN, "--resume", "--steps", STEPS) == loss
+
+
+def test_a_run_ignores_text_that_was_added_later(shoal: Shoal) -> None:
+    loss = begin(shoal)
+    Path("text/0000a.txt").write_text("a later text\n" * 900)
+    with Path("text/0001.txt").open("a") as file:
+        file.write("a later line\n")
+    with pytest.warns(Notice, match="text has been modified: the run continues with the earlier text"):
+        assert final_loss(shoal, "simulate", "job.toml", "--workers", 1, "--resume") == loss
+
+
+def test_a_run_without_its_text_is_exported_but_not_resumed(shoal: Shoal) -> None:
+    final_loss(shoal, "simulate", "job.toml", "--workers", 1, "--steps", 1)
+    Path("text").rename("elsewhere")
+    shutil.rmtree("../cache")
+    for command in (["export", RUN], ["chat", RUN, "a", "--max-tokens", 2]):
+        ran = shoal(*command)
+        assert ran.status == 0, ran.err
+    assert not list(Path("../cache").rglob("*.tokens"))
+    refused = shoal("simulate", RUN, "--resume", "--steps", STEPS)
+    assert refused.status == 2
+    assert ".txt is missing, and the run needs text from it" in refused.err and len(refused.err.splitlines()) == 1
+    Path("elsewhere").rename("text")
+    final_loss(shoal, "simulate", RUN, "--resume", "--steps", STEPS)
