@@ -184,7 +184,8 @@ def sources_in(folder: Path) -> dict[str, weight_files.Source]:
 def no_weights(folder: Path) -> UserError:
     """The error for a folder with only a configuration, which is enough for planning but not for training."""
     problem = f"its weights cannot be used: there is no {' or '.join(hub.WEIGHT_FILES)}, whole or in shards"
-    return UserError(problem, key="model.pretrained", value=str(folder), hint="copy the weights into the folder")
+    hint = "copy the weights into the folder, or train a new model with `shoal pretrain`"
+    return UserError(problem, key="model.pretrained", value=str(folder), hint=hint)
 
 
 @without_progress_bars()  # nothing is read yet

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from shoal.core.tasks import saved_class
 from shoal.data import formats
+from shoal.data.tokenizer import has_tokenizer
 from shoal.errors import UserError
 from shoal.runtime.worker import RunFolder
 from shoal.utils import hub
@@ -31,6 +33,19 @@ def check_path(model: str) -> None:
         return
     problem, hint = _what_it_is(path)
     raise UserError(problem, key=KEY, value=model, hint=hint)
+
+
+def check_weights(model: str) -> None:
+    """Raise a `UserError` if `model` is a folder with a configuration, but without weights."""
+    folder = Path(model).expanduser()
+    if not (folder / "config.json").is_file() or (folder / hub.ADAPTER_CONFIG).is_file():
+        return
+    with suppress(ValueError):  # loading reports a damaged list of files
+        if not hub.weight_files(folder):
+            tokenizer = ["--tokenizer", model] if has_tokenizer(folder) else []
+            command = command_line(["shoal", "pretrain", "DATA", *tokenizer])
+            hint = f"to train a new model from scratch, type `{command}`; otherwise copy the weights into the folder"
+            raise UserError(f"the folder has no {' or '.join(hub.WEIGHT_FILES)}", key=KEY, value=model, hint=hint)
 
 
 def _what_it_is(path: Path) -> tuple[str, str]:
