@@ -1,23 +1,27 @@
-"""A local server with the Hugging Face Hub's repositories of datasets, and with models that can be pushed to it."""
+"""A local server with the Hugging Face Hub's repositories of datasets, and with models that can be pushed to it.
+
+In the lab it runs as a program: ``python tests/hub_repositories.py ADDRESS PORT OWNER/NAME=FOLDER…``.
+"""
 
 from __future__ import annotations
 
 import base64
 import hashlib
+import io
 import json
 import re
 import socket
+import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from http.server import ThreadingHTTPServer
 from pathlib import Path
+from socketserver import TCPServer
 from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
-import datasets
-import huggingface_hub
 import pytest
 
 import hubs
@@ -36,6 +40,7 @@ class Repository:
     is_private: bool = False
     is_gated: bool = False
     commits: dict[str, dict[str, bytes]] = field(default_factory=dict)
+    _entries: dict[str, dict[str, dict[str, Any]]] = field(default_factory=dict)
 
     @property
     def head(self) -> str:
@@ -45,15 +50,22 @@ class Repository:
     def files(self) -> dict[str, bytes]:
         return self.commits[self.head]
 
+    def entries(self, commit: str) -> dict[str, dict[str, Any]]:
+        if commit not in self._entries:
+            self._entries[commit] = _entries(self.commits[commit])
+        return self._entries[commit]
+
     def commit(self, files: dict[str, bytes]) -> str:
         self.commits[hashlib.sha1(repr((len(self.commits), files)).encode()).hexdigest()] = files
         return self.head
 
 
 class Server(ThreadingHTTPServer):
-    def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), Handler)
-        self.address = f"http://127.0.0.1:{self.server_port}"
+    request_queue_size = 64
+
+    def __init__(self, host: str = "127.0.0.1", port: int = 0) -> None:
+        super().__init__((host, port), Handler)
+        self.address = f"http://{host}:{self.server_port}"
         self.repositories = dict[str, Repository]()
         self.large_files = dict[str, bytes]()
         self.requests = list[str]()
@@ -64,6 +76,20 @@ class Server(ThreadingHTTPServer):
         """The same for requests that are refused."""
         self.range_limit: int | None = None
         """As in `hubs.Server`."""
+        self.stalls = False
+        self.ranges = list[tuple[str, int]]()
+        """The file and the number of bytes of each range that was served."""
+        self.failures = list[tuple[int, dict[str, str]]]()
+        """The status and the headers of the answers to the next requests for ranges."""
+
+    @property
+    def range_bytes(self) -> int:
+        return sum(nbytes for _, nbytes in self.ranges)
+
+    def server_bind(self) -> None:
+        """Without looking up the address's name, which nothing answers in the lab."""
+        TCPServer.server_bind(self)
+        self.server_port = self.server_address[1]
 
     def add(self, name: str, files: dict[str, bytes], **properties: bool) -> Repository:
         self.repositories[name] = Repository(**properties)
@@ -149,7 +175,7 @@ class Handler(hubs.Handler):
 
     def about_commit(self, name: str, repository: Repository, commit: str, action: str | None, file: str) -> None:
         files = repository.commits[commit]
-        entries = _entries(files)
+        entries = repository.entries(commit)
         if action in (None, "revision"):
             about = {"id": name, "sha": commit, "private": repository.is_private, "gated": repository.is_gated}
             self.send_json(about | {"siblings": [{"rfilename": path} for path in files]})
@@ -162,9 +188,14 @@ class Handler(hubs.Handler):
             self.send_json([entries[path] for path in below if is_recursive or "/" not in path.removeprefix(prefix)])
         elif action != "resolve" or file not in files:
             self.answer(404, b"", {"X-Error-Code": "EntryNotFound", "X-Repo-Commit": commit})
+        elif "Range" in self.headers and self.server.failures:
+            status, headers = self.server.failures.pop(0)
+            self.answer(status, b"", headers)
         elif asked := self.headers.get("Range"):
             first, last = asked.removeprefix("bytes=").split("-")
-            self.answer(206, files[file][int(first) : int(last) + 1 if last else None])
+            content = files[file][int(first) : int(last) + 1 if last else None]
+            self.server.ranges.append((file, len(content)))
+            self.answer(206, content)
         else:
             self.answer(200, files[file], {"X-Repo-Commit": commit, "ETag": entries[file]["oid"]})
 
@@ -194,12 +225,30 @@ def _entries(files: dict[str, bytes]) -> dict[str, dict[str, Any]]:
     return entries
 
 
+def parquet_files(texts: Sequence[Any], *, files: int, rows_per_group: int, column: str = "text") -> dict[str, bytes]:
+    """The files of a dataset whose training split has the `texts`, each with its number as ``id``."""
+    import pyarrow
+    from pyarrow import parquet
+
+    contents = {}
+    for number in range(files):
+        rows = range(len(texts) * number // files, len(texts) * (number + 1) // files)
+        buffer = io.BytesIO()
+        table = pyarrow.table({column: texts[rows.start : rows.stop], "id": [*rows]})
+        parquet.write_table(table, buffer, row_group_size=rows_per_group, write_statistics=False)
+        contents[f"data/train-{number:05}-of-{files:05}.parquet"] = buffer.getvalue()
+    return contents
+
+
 @contextmanager
 def serving(home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     """This process and new ones use the server, with their caches in `home` and without a token.
 
     In this process, no other host can be looked up.
     """
+    import datasets
+    import huggingface_hub
+
     server = Server()
     threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     address = server.address
@@ -235,3 +284,18 @@ def serving(home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     server.shutdown()
     server.server_close()
     assert not other_hosts
+
+
+def main(host: str, port: str, *repositories: str) -> None:
+    server = Server(host, int(port))
+    for repository in repositories:
+        name, _, folder = repository.partition("=")
+        paths = [path for path in Path(folder).rglob("*") if path.is_file()]
+        server.add(name, {path.relative_to(folder).as_posix(): path.read_bytes() for path in paths})
+    sys.stdout.write("ready\n")
+    sys.stdout.flush()
+    server.serve_forever()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -37,29 +37,40 @@ def opened(path: Path) -> Iterator[BinaryIO]:
     Raises:
         UserError: it is damaged, exceeds the maximum compression ratio, or needs a library that is not installed.
     """
-    with path.open("rb") as file:
-        head = file.read(6)
-        file.seek(0)
-        unpack = next((unpack for mark, unpack in _KINDS.items() if head.startswith(mark)), None)
-        if unpack is None:
-            yield file
-            return
-        try:
-            yield io.BufferedReader(_LimitedReader(unpack(file), path))
-        except (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile) as error:
-            raise _damaged(path) from error
-        except OSError as error:
-            if error.errno is not None:
-                raise
-            raise _damaged(path) from error
+    with path.open("rb") as file, unpacked(file, path.name, path.stat().st_size) as stream:
+        yield stream
+
+
+@contextmanager
+def unpacked(file: BinaryIO, name: str, size: int) -> Iterator[BinaryIO]:
+    """As `opened`, for a seekable `file` of `size` bytes."""
+    head = file.read(6)
+    file.seek(0)
+    unpack = next((unpack for mark, unpack in _KINDS.items() if head.startswith(mark)), None)
+    if unpack is None:
+        yield file
+        return
+    try:
+        yield io.BufferedReader(_LimitedReader(unpack(file), name, size))
+    except ImportError as error:
+        hint = f"{install_command('parquet')}, or unpack it: unzstd FILE"
+        raise UserError(f"{name} needs the pyarrow library", key="data.files", hint=hint) from error
+    except (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile) as error:
+        raise _damaged(name) from error
+    except OSError as error:
+        if error.errno is not None:
+            raise
+        raise _damaged(name) from error
 
 
 class _LimitedReader(io.RawIOBase):
-    """Reads the decompressor `inner`, and enforces the size limit for `path`."""
+    """Reads the decompressor `inner`, and enforces the size limit for a file of `size` bytes."""
 
-    def __init__(self, inner: Any, path: Path) -> None:
-        self._inner, self._path, self._so_far = inner, path, 0
-        self._most = max(LEAST_BYTES, MOST_GROWTH * path.stat().st_size)
+    def __init__(self, inner: Any, name: str, size: int) -> None:
+        self._inner = inner
+        self._name = name
+        self._so_far = 0
+        self._most = max(LEAST_BYTES, MOST_GROWTH * size)
 
     def readable(self) -> bool:
         return True
@@ -69,21 +80,18 @@ class _LimitedReader(io.RawIOBase):
         into[: len(data)] = data
         self._so_far += len(data)
         if self._so_far > self._most:
-            problem = f"{self._path.name} unpacks to more than {MOST_GROWTH} times its size, implausible for text"
+            problem = f"{self._name} unpacks to more than {MOST_GROWTH} times its size, implausible for text"
             raise UserError(problem, key="data.files", hint="if the file is correct, unpack it first")
         return len(data)
 
 
-def _damaged(path: Path) -> UserError:
-    return UserError(f"{path.name} is damaged or truncated", key="data.files", hint="is the file complete?")
+def _damaged(name: str) -> UserError:
+    return UserError(f"{name} is damaged or truncated", key="data.files", hint="is the file complete?")
 
 
 def _zstd(file: BinaryIO) -> Any:
-    try:
-        import pyarrow
-    except ImportError as error:
-        hint = f"{install_command('parquet')}, or unpack it: unzstd FILE"
-        raise UserError(f"{file.name} needs the pyarrow library", key="data.files", hint=hint) from error
+    import pyarrow
+
     return pyarrow.CompressedInputStream(file, "zstd")
 
 

@@ -108,7 +108,7 @@ def find_splits(
     train = [path for path in train if path not in workbooks]
     readable = [path for path in train if formats.reader(path) and not formats.is_metadata(path)] if records else train
     root = Path(os.path.commonpath({path.parent for path in found}))
-    splits = {path: _split_of(path.relative_to(root)) for path in readable}
+    splits = {path: split_of(path.relative_to(root)) for path in readable}
     if "train" not in splits.values():  # data.jsonl beside test.jsonl, but not beside blood-test.jsonl
         splits = {path: split if _is_only_a_split(path.stem) else None for path, split in splits.items()}
         if not records or None not in splits.values():
@@ -234,7 +234,7 @@ def _is_only_a_split(stem: str) -> bool:
     return len(words) == 1 and any(words <= known for known in SPLIT_NAMES.values())
 
 
-def _split_of(path: Path) -> str | None:
+def split_of(path: Path) -> str | None:
     """The split in the file's name, or else in that of the nearest folder."""
     for part in reversed(path.parts):
         words = set(re.split(r"[-._ 0-9]+", part.casefold()))

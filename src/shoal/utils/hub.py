@@ -167,7 +167,9 @@ def cached_file(name: str, commit: str, file: str) -> Path | None:
     return Path(found) if isinstance(found, str) else None
 
 
-def read_range(name: str, commit: str, file: str, start: int, stop: int, chunk: int) -> Iterator[bytes]:
+def read_range(
+    name: str, commit: str, file: str, start: int, stop: int, chunk: int, *, repo_type: str = "model"
+) -> Iterator[bytes]:
     """Bytes `start` to `stop` of a repository's file, `chunk` at a time.
 
     Raises:
@@ -181,7 +183,7 @@ def read_range(name: str, commit: str, file: str, start: int, stop: int, chunk: 
         raise Unavailable("HF_HUB_OFFLINE forbids a download from the Hub")
     try:
         headers = {**hub.utils.build_hf_headers(), "Range": f"bytes={start}-{stop - 1}", "Accept-Encoding": "identity"}
-        url = hub.hf_hub_url(name, file, revision=commit)
+        url = hub.hf_hub_url(name, file, revision=commit, repo_type=repo_type)
         with hub.get_session().stream("GET", url, headers=headers, timeout=ANSWER_S) as response:
             hub.utils.hf_raise_for_status(response)
             if response.status_code != HTTPStatus.PARTIAL_CONTENT and start:

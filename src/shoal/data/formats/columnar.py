@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -32,7 +32,7 @@ def read_arrow(document: Document, fields: Collection[str] | None = None) -> Ite
 def read_as_stored(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any]]:
     """The rows of either kind of file with Arrow's own values, as ``data.rendering`` 1 and 2 take them."""
     batches = _parquet_batches if document.path.suffix.lower() == ".parquet" else _arrow_batches
-    with _explained(document):
+    with explained(document.path.name):
         for _, batch in batches(document, fields):
             yield from batch.to_pylist()
 
@@ -40,7 +40,7 @@ def read_as_stored(document: Document, fields: Collection[str] | None = None) ->
 def _records(document: Document, batches: Iterator[tuple[Any, Any]]) -> Iterator[dict[str, Any]]:
     decode = None
     number = 0
-    with _explained(document):
+    with explained(document.path.name):
         for schema, batch in batches:
             decode = decode or record_decoder(schema)
             may_be_long = batch.get_total_buffer_size() > json_values.MOST
@@ -58,11 +58,24 @@ def _parquet_batches(document: Document, fields: Collection[str] | None) -> Iter
 
     with parquet.ParquetFile(document.path, buffer_size=_BUFFER_BYTES, pre_buffer=False) as file:
         schema = file.schema_arrow
-        wanted = None if fields is None else [name for name in schema.names if name in fields]
-        for group in range(file.num_row_groups):
-            rows = _rows_within_limit(_largest_row(file.metadata.row_group(group)))
-            for batch in file.iter_batches(rows, row_groups=[group], columns=wanted, use_threads=False):
-                yield schema, batch
+        for batch in batches_of(file, range(file.num_row_groups), fields):
+            yield schema, batch
+
+
+def batches_of(file: Any, groups: Iterable[int], fields: Collection[str] | None) -> Iterator[Any]:
+    """The `fields` of some row groups of a ``ParquetFile``, in batches of a bounded size."""
+    wanted = None if fields is None else [name for name in file.schema_arrow.names if name in fields]
+    for group in groups:
+        rows = _rows_within_limit(_largest_row(file.metadata.row_group(group)))
+        yield from file.iter_batches(rows, row_groups=[group], columns=wanted, use_threads=False)
+
+
+def row_group_sizes(footer: Any, fields: Collection[str]) -> list[tuple[int, int]]:
+    """The number of rows in each row group of a Parquet file, and the bytes of their `fields` before compression."""
+    paths = [f"{footer.schema.column(number).path}." for number in range(footer.num_columns)]
+    columns = [number for number, path in enumerate(paths) if any(path.startswith(f"{name}.") for name in fields)]
+    groups = map(footer.row_group, range(footer.num_row_groups))
+    return [(group.num_rows, sum(group.column(each).total_uncompressed_size for each in columns)) for group in groups]
 
 
 def _largest_row(group: Any) -> int:
@@ -119,8 +132,8 @@ def _batches(pyarrow: Any, file: Any) -> Iterator[Any]:
 
 
 @contextmanager
-def _explained(document: Document) -> Iterator[None]:
-    name = document.path.name
+def explained(name: str) -> Iterator[None]:
+    """Turn pyarrow's errors about the file `name`, and its absence, into a `UserError`."""
     try:
         yield
     except ImportError as error:

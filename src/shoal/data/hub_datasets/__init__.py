@@ -1,1 +1,1 @@
-"""Datasets on the Hugging Face Hub: their names, and their copies in Shoal's cache."""
+"""Datasets on the Hugging Face Hub: their names, their copies in Shoal's cache, and reading them in ranges."""

@@ -4,23 +4,23 @@ hub-datasets/OWNER/NAME/
   revisions/REVISION               the commit that a branch or tag had when it was last used
   COMMIT/configurations.json
   COMMIT/CONFIGURATION/splits.json
+  COMMIT/CONFIGURATION/listings/   see `shoal.data.hub_datasets.listings`
   COMMIT/CONFIGURATION/SPLIT…      see `shoal.data.conversion`
 """
 
 from __future__ import annotations
 
-import json
 import re
 import tempfile
 import warnings
-from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from shoal.data import conversion
-from shoal.data.hub_datasets.names import DatasetName, PinnedDataset, file_name, folder_of
+from shoal.data.hub_datasets.listings import Listing, listing_of, remembered
+from shoal.data.hub_datasets.names import DatasetName, PinnedDataset, file_name, folder_of, pinned
 from shoal.data.hub_datasets.source import Columns, DatasetSource, Unreachable
 from shoal.data.splits import SPLIT_NAMES
 from shoal.errors import Notice, UserError
@@ -35,8 +35,8 @@ _SHORT_COMMIT = re.compile(r"[0-9a-f]{7,40}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Copy:
-    """The local file or folder of a `dataset`.
+class Selection:
+    """The `dataset` that a name selects.
 
     Args:
         classes: by field, the names of the classes in the dataset's order.
@@ -45,10 +45,16 @@ class Copy:
     """
 
     dataset: PinnedDataset
-    path: Path
     classes: conversion.ClassNames
     images: Sequence[str]
     held_out: str | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Copy(Selection):
+    """The local file or folder of a dataset."""
+
+    path: Path
 
 
 def fetch(
@@ -71,16 +77,22 @@ def fetch(
     Raises:
         UserError: the dataset cannot be had, or `name` selects no single split of it.
     """
-    fetcher = _Fetcher(name, key, earlier)
-    try:
-        return fetcher.copy(default_splits, fields)
-    except OSError as error:
-        hint = "free some space for Shoal's cache, or make it writable"
-        raise UserError(f"it cannot be stored ({hub.summary(error)})", key=key, value=name.text, hint=hint) from error
+    return Fetcher(name, key, earlier).copy(default_splits, fields)
 
 
-class _Fetcher:
-    """Takes each fact from the cache, and asks the Hub only for the others."""
+def listing(text: str) -> Listing:
+    """The files of the dataset that a job names with its commit. The Hub is asked only if the cache lacks them."""
+    dataset = pinned(text)
+    assert dataset is not None, f"{text} is not pinned"
+    words = (dataset.configuration, dataset.split)
+    name = DatasetName(
+        text=text, repository=dataset.repository, revision=dataset.commit, words=words, rows=dataset.rows
+    )
+    return Fetcher(name, "data.files", ()).listing(dataset)
+
+
+class Fetcher:
+    """Takes each fact from the cache, and asks the Hub only for the others. Arguments and errors as for `fetch`."""
 
     def __init__(self, name: DatasetName, key: str, earlier: Iterable[PinnedDataset]) -> None:
         self._name = name
@@ -92,6 +104,7 @@ class _Fetcher:
         self._unreachable: Unreachable | None = None
         self._earlier = list(earlier)
         self._commit = _known_commit(name, self._earlier) or self._present_commit()
+        self._is_present = self._has_access
 
     def _present_commit(self) -> str:
         try:
@@ -113,37 +126,66 @@ class _Fetcher:
             self._has_access = True
         return self._source
 
-    def copy(self, default_splits: Sequence[str], fields: Sequence[str] | None) -> Copy:
-        is_present = self._has_access
-        configuration, split = self._configuration()
+    def select(self, default_splits: Sequence[str]) -> Selection:
+        """The records that the name selects. None of them is downloaded."""
+        with self._storing():
+            configuration, split = self._configuration()
+            splits = self._splits(configuration)
         words = [configuration] if self._name.words[:1] == (configuration,) else []
-        splits = self._splits(configuration)
         split = split or _first_split(splits, default_splits)
         if split is None or split not in splits:
             problem = "name one of its splits" if split is None else "it has no such split"
             raise self._choice(problem, "splits", splits, words)
-        columns = splits[split]
-        selects_image = any(field in columns["images"] for field in fields or ())
         dataset = PinnedDataset(
             repository=self._name.repository,
             commit=self._commit,
             configuration=configuration,
             split=split,
             rows=self._name.rows,
-            fields=tuple(fields or ()) if selects_image else (),
         )
-        dataset = self._with_version(dataset)
-        path = conversion.find(dataset.stem) or self._download(dataset)
-        if is_present:
-            self._branch.parent.mkdir(exist_ok=True)
-            write_whole(self._branch, self._commit)
-        elif self._unreachable is not None and not hub.library().constants.HF_HUB_OFFLINE:
-            text = f"cannot check the Hub for changes to {dataset.repository}: using the cached copy"
-            warnings.warn(text, Notice, stacklevel=3)
         other = _first_split([each for each in splits if each != split], ("validation", "test"))
         held_out = None if other is None else self._name.with_words(*words, other)
-        classes = {field: names for field, names in columns["classes"].items() if field in (dataset.fields or [field])}
-        return Copy(dataset=dataset, path=path, classes=classes, images=columns["images"], held_out=held_out)
+        return Selection(dataset=dataset, **splits[split], held_out=held_out)
+
+    def copy(self, default_splits: Sequence[str], fields: Sequence[str] | None) -> Copy:
+        selection = self.select(default_splits)
+        selects_image = any(field in selection.images for field in fields or ())
+        with self._storing():
+            dataset = self._with_version(
+                replace(selection.dataset, fields=tuple(fields or ()) if selects_image else ())
+            )
+            path = conversion.find(dataset.stem) or self._download(dataset)
+        self.record_use()
+        classes = {field: names for field, names in selection.classes.items() if field in (dataset.fields or [field])}
+        return Copy(dataset=dataset, path=path, classes=classes, images=selection.images, held_out=selection.held_out)
+
+    def has_copy(self, dataset: PinnedDataset) -> bool:
+        """Whether the cache has a copy of any version."""
+        return any(conversion.find(each.stem) for each in (dataset, replace(dataset, version=1)))
+
+    def listing(self, dataset: PinnedDataset) -> Listing:
+        """The files of a dataset that `select` has returned."""
+        with self._storing():
+            return listing_of(dataset, lambda: self._online().files(dataset))
+
+    def record_use(self) -> None:
+        """Keep the branch's commit for runs without the Hub, or say that this is such a run."""
+        if self._is_present:
+            with self._storing():
+                self._branch.parent.mkdir(exist_ok=True)
+                write_whole(self._branch, self._commit)
+        elif self._unreachable is not None and not hub.library().constants.HF_HUB_OFFLINE:
+            text = f"cannot check the Hub for changes to {self._name.repository}: using the cached copy"
+            warnings.warn(text, Notice, stacklevel=4)
+
+    @contextmanager
+    def _storing(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            problem = f"it cannot be stored ({hub.summary(error)})"
+            hint = "free some space for Shoal's cache, or make it writable"
+            raise UserError(problem, key=self._key, value=self._name.text, hint=hint) from error
 
     def _with_version(self, dataset: PinnedDataset) -> PinnedDataset:
         """A new run takes a copy of version 1 only if it has nothing but images, or if the Hub cannot replace it."""
@@ -166,7 +208,7 @@ class _Fetcher:
     def _configuration(self) -> tuple[str, str | None]:
         """The configuration, and the split if the name has one."""
         file = self._folder / self._commit / "configurations.json"
-        names, default = _remembered(file, lambda: self._online().configurations(self._commit))
+        names, default = remembered(file, lambda: self._online().configurations(self._commit))
         match self._name.words:
             case [configuration] if configuration in names:
                 return configuration, None
@@ -182,7 +224,7 @@ class _Fetcher:
 
     def _splits(self, configuration: str) -> dict[str, Columns]:
         file = self._folder / self._commit / file_name(configuration) / "splits.json"
-        return _remembered(file, lambda: self._online().splits(self._commit, configuration))
+        return remembered(file, lambda: self._online().splits(self._commit, configuration))
 
     def _choice(self, problem: str, kind: str, choices: Collection[str], words: Sequence[str]) -> UserError:
         names = [printable(choice) for choice in choices]
@@ -209,13 +251,3 @@ def _known_commit(name: DatasetName, earlier: Iterable[PinnedDataset]) -> str | 
 
 def _first_split(splits: Collection[str], kinds: Sequence[str]) -> str | None:
     return next((split for kind in kinds for split in splits if split.casefold() in SPLIT_NAMES[kind]), None)
-
-
-def _remembered(file: Path, ask: Callable[[], Any]) -> Any:
-    """The JSON value in `file`, or else the answer of `ask`, which is stored there."""
-    with suppress(OSError, ValueError):
-        return json.loads(file.read_bytes())
-    answer = ask()
-    file.parent.mkdir(parents=True, exist_ok=True)
-    write_whole(file, json.dumps(answer))
-    return answer

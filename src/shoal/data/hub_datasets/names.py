@@ -22,6 +22,11 @@ _FOLDER = "hub-datasets"
 _REPOSITORY = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
 _FILE_SUFFIX = re.compile(r"\.[A-Za-z][A-Za-z0-9]{0,7}$")
 _ROWS = re.compile(r"(?:([0-9]{1,15})-)?([0-9]{1,15})")
+_PINNED = re.compile(
+    rf"(?P<repository>{_REPOSITORY.pattern})@(?P<commit>[0-9a-f]{{40}}):(?P<configuration>[^:]+):(?P<split>[^:]+)"
+    r"(?::(?:(?P<start>[0-9]{1,15})-)?(?P<stop>[0-9]{1,15}))?",
+    re.ASCII,
+)
 _COPY = re.compile(
     rf"/{_FOLDER}/(?P<repository>[^/]+/[^/]+)/(?P<commit>[0-9a-f]{{40}})/(?P<configuration>[^/]+)"
     r"/(?P<split>[^/-]+?)(?:-(?P<start>[0-9]+)-(?P<stop>[0-9]+))?(?:-by-(?P<fields>[^/]+?))?"
@@ -106,13 +111,26 @@ def file_name(name: str) -> str:
 
 
 def origins_of(paths: Iterable[str]) -> list[PinnedDataset]:
-    """The datasets whose copies are among `paths`, even if the cache has been cleared since."""
+    """The datasets whose copies or `pinned` names are among `paths`, even if the cache has been cleared since."""
     return [dataset for dataset in map(_origin_of, paths) if dataset is not None]
+
+
+def pinned(text: str) -> PinnedDataset | None:
+    """The dataset, if `text` names it with its commit, configuration and split, as a job does to read it on the Hub."""
+    if (match := _PINNED.fullmatch(text)) is None:
+        return None
+    return PinnedDataset(
+        repository=match["repository"],
+        commit=match["commit"],
+        configuration=match["configuration"],
+        split=match["split"],
+        rows=None if match["stop"] is None else range(int(match["start"] or 0), int(match["stop"])),
+    )
 
 
 def _origin_of(path: str) -> PinnedDataset | None:
     if (match := _COPY.search(path.replace("\\", "/"))) is None:
-        return None
+        return pinned(path)
     return PinnedDataset(
         repository=match["repository"],
         commit=match["commit"],

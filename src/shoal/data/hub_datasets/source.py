@@ -6,6 +6,7 @@ Every request names the commit and has a deadline, and every failure becomes a `
 from __future__ import annotations
 
 import logging
+import posixpath
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -62,7 +63,7 @@ class DatasetSource:
         try:
             info = hub.Transfer(f"asking the Hub for {repository}", is_silent=True).run(ask, ANSWER_S)
         except (OSError, ValueError, library.errors.HTTPError) as error:
-            raise self._refusal(error) from error
+            raise self.refusal(error) from error
         if f"{self._name.short}.py" in {file.rfilename for file in info.siblings or ()}:
             hint = "name a copy of it that has data files, such as Parquet"
             raise self._error("this dataset is built by a script, and Shoal runs no code from the Hub", hint)
@@ -87,6 +88,31 @@ class DatasetSource:
             return {str(split): _columns(stream) for split, stream in streams.items()}
 
         return self._run(ask, commit)
+
+    def files(self, dataset: PinnedDataset) -> list[tuple[str, int]]:
+        """The path and size of each file of the split, in order. None of them if the files alone do not give its
+        records, because the dataset's card filters them or names files elsewhere."""
+
+        def ask(datasets: Any, options: dict[str, str], transfer: hub.Transfer) -> list[tuple[str, int]]:
+            config = datasets.load_dataset_builder(dataset.repository, dataset.configuration, **options).config
+            urls = config.data_files[dataset.split]
+            prefix = f"hf://datasets/{dataset.repository}@{dataset.commit}/"
+            is_filtered = any(getattr(config, option, None) for option in ("filters", "field"))
+            if is_filtered or not all(url.startswith(prefix) and "::" not in url for url in urls):
+                return []
+            paths = [url.removeprefix(prefix) for url in urls]
+            folder = posixpath.commonpath([posixpath.dirname(path) for path in paths])
+            entries = (
+                hub.library()
+                .HfApi()
+                .list_repo_tree(
+                    dataset.repository, folder, recursive=True, revision=dataset.commit, repo_type="dataset"
+                )
+            )
+            sizes = {entry.path: getattr(entry, "size", 0) for entry in transfer.watched(entries)}
+            return [(path, sizes[path]) for path in paths if sizes[path]]
+
+        return self._run(ask, dataset.commit)
 
     def copy(self, dataset: PinnedDataset, folder: Path) -> conversion.Converted:
         """Write the records into the empty `folder`, with the names of their classes instead of the numbers."""
@@ -144,7 +170,8 @@ class DatasetSource:
     def _error(self, problem: str, hint: str, kind: type[UserError] = UserError) -> UserError:
         return kind(problem, key=self._key, value=self._name.text, hint=hint)
 
-    def _refusal(self, error: BaseException) -> UserError:
+    def refusal(self, error: BaseException) -> UserError:
+        """The explanation of a request that has failed with `error`."""
         library = hub.library()
         repository = self._name.repository
         no_path = "no such file or folder here, and " if self._name.may_be_a_path else ""
@@ -168,7 +195,7 @@ class DatasetSource:
     def _failure(self, error: BaseException) -> UserError:
         library = hub.library()
         if hub.denial(error) is not None or hub.is_caused_by(error, library.errors.GatedRepoError):
-            return self._refusal(error)
+            return self.refusal(error)
         if hub.is_caused_by(error, ConnectionError, TimeoutError, library.errors.HTTPError):
             return self._error(f"the download has failed ({hub.summary(error)})", "check the connection and try again")
         if isinstance(error, OSError) and error.errno is not None and not isinstance(error, FileNotFoundError):

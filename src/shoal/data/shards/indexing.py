@@ -15,6 +15,7 @@ from shoal.data.shards.index import SUFFIX, Contents, Index
 from shoal.data.shards.parts import hash_of
 from shoal.data.shards.store import Store
 from shoal.data.shards.surveying import Measured, Survey
+from shoal.data.shards.tokenising import check_ids
 from shoal.data.tokenizer import Tokenizer
 from shoal.errors import UserError
 from shoal.utils import cache, progress
@@ -40,6 +41,8 @@ def index_of(survey: Survey, tokenizer: Tokenizer, sequence: int) -> Index:
     path = cache.use(cache.cache_folder() / f"{hash_of([survey.key, name, BLOCK_SHARDS])}{SUFFIX}")
     with suppress(UserError):
         return Index.read(path).with_values(sequence=sequence)
+    for file, (smallest, largest) in survey.id_ranges.items():
+        check_ids(smallest, largest, file, tokenizer.vocab)
     index = _counted(_uncounted(survey, tokenizer, name, sequence), survey, tokenizer)
     with surveying.readable():
         index.write(path)
@@ -47,7 +50,7 @@ def index_of(survey: Survey, tokenizer: Tokenizer, sequence: int) -> Index:
 
 
 def _uncounted(survey: Survey, tokenizer: Tokenizer, name: str, sequence: int) -> Index:
-    blocks = _dealt(len(survey.train), _block_count(survey))
+    blocks = _blocks(survey)
     shards = [each.shard for each in survey.train]
     return Index(
         tokenizer=name,
@@ -65,11 +68,16 @@ def _uncounted(survey: Survey, tokenizer: Tokenizer, name: str, sequence: int) -
     )
 
 
-def _block_count(survey: Survey) -> int:
-    if survey.bytes <= surveying.SMALL_BYTES:
-        return 1
-    wanted = round(survey.bytes / (BLOCK_SHARDS * survey.reading.part_bytes))
-    return max(1, min(wanted, len(survey.train) // FEWEST_BLOCK_SHARDS))
+def _blocks(survey: Survey) -> list[list[int]]:
+    """The shards of each block."""
+    sizes = [each.shard.bytes for each in survey.train]
+    usual = surveying.usual_ones(sizes)
+    count = 1
+    if survey.bytes > surveying.SMALL_BYTES:
+        wanted = round(sum(sizes[number] for number in usual) / (BLOCK_SHARDS * survey.reading.part_bytes))
+        count = max(1, min(wanted, len(usual) // FEWEST_BLOCK_SHARDS))
+    blocks = [[usual[place] for place in block] for block in _dealt(len(usual), count)]
+    return blocks + [[number] for number in sorted({*range(len(sizes))} - {*usual})]
 
 
 def _dealt(shards: int, count: int) -> list[list[int]]:

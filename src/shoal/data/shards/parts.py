@@ -13,6 +13,8 @@ from pydantic import BaseModel, ConfigDict, Field
 Content = bytes | NDArray[Any]
 """A document: text in UTF-8, or ready token ids."""
 HASH = r"^[0-9a-f]{16,32}$"
+LARGE_BYTES = 1 << 25
+"""A larger part is one that its reader could not cut, such as a compressed file on the Hub. It is a block by itself."""
 
 
 class Stored(BaseModel):
@@ -27,12 +29,14 @@ class Reading(Stored):
     Args:
         fields, encoding: those of the job's ``[data]`` table.
         records: the files hold records. Otherwise a file of JSON is text like any other.
+        arrays: the files are arrays of ready token ids.
         part_bytes: the size at which a reader should cut an input.
     """
 
     fields: tuple[str, ...] | None = None
     encoding: str | None = None
     records: bool = False
+    arrays: bool = False
     part_bytes: int = Field(default=1 << 18, ge=1)
 
 

@@ -9,6 +9,8 @@ from typing import NamedTuple, Protocol, cast
 from shoal.data.shards.parts import Content, Part, Reading, digest_of
 
 READERS = {
+    "hub": "shoal.data.shards.hub",
+    "arrays": "shoal.data.shards.arrays",
     "records": "shoal.data.shards.records",
     "plain": "shoal.data.shards.plain",
 }
@@ -74,7 +76,11 @@ def pieces_of(part: Part, reading: Reading) -> Iterator[Piece]:
         ChangedPartError: its file has changed.
         UserError, OSError: it cannot be read.
     """
-    documents = list(reader_named(part.reader).read(part, reading))
+    stream = reader_named(part.reader).read(part, reading)
+    if not part.digest and not part.tail:  # it may be too large for a list
+        yield from (Piece(document, part.opens, part.closes) for document in stream if len(document))
+        return
+    documents = list(stream)
     if part.digest and digest_of(documents) != part.digest:
         raise ChangedPartError(part.file)
     cut = _tail_start(documents, part.tail)

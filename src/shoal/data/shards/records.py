@@ -1,4 +1,4 @@
-"""The reader of records with a text field. Each record is one document.
+"""The reader of records with text or ready token ids. Each record is one document; see `shoal.data.record_texts`.
 
 JSON Lines are read in ranges of bytes, and Parquet in ranges of a row group's rows. Of any other large file, the texts
 are first copied to JSON Lines in the cache.
@@ -17,12 +17,13 @@ from pathlib import Path
 from typing import Any
 
 from shoal.data import compressed, documents, formats
-from shoal.data.accounting import is_empty
 from shoal.data.documents import Document
 from shoal.data.formats import columnar, json_values
+from shoal.data.formats.column_types import record_decoder
+from shoal.data.record_texts import IDS, document_of
 from shoal.data.records.names import TEXTS
 from shoal.data.shards import unpacking
-from shoal.data.shards.parts import Part, Reading
+from shoal.data.shards.parts import Content, Part, Reading
 from shoal.data.shards.readers import NOT_TEXT, UnusableFileError
 from shoal.errors import UserError
 
@@ -30,26 +31,23 @@ REMOTE = False
 LARGEST_GROUP_BYTES = 1 << 25
 """A larger row group would take too much memory and time for each of its parts."""
 _USUAL_COMPRESSION = 4
-_AS_RECORDS = 'name the field with the text, or write source = "records" for prompts and conversations'
 
 
 def accepts(name: str, reading: Reading) -> bool:
     return reading.records and formats.reader(Path(name)) is not None and not formats.is_metadata(Path(name))
 
 
-def text_field(names: Collection[str], fields: Sequence[str] | None, file: str) -> str:
-    """The field that holds the text, among the `names` of a record's fields.
+def _fields(names: Collection[str], reading: Reading, file: str) -> list[str]:
+    """The fields to read, given the `names` of those of a file's first record. It may lack some of the job's.
 
     Raises:
-        UserError: there is none, or `fields` names several.
+        UserError: it has none of them.
     """
-    if fields is not None and len(fields) != 1:
-        raise UserError("shards are read from one field", key="data.fields", value=list(fields), hint=_AS_RECORDS)
-    for field in fields or TEXTS:
-        if field in names:
-            return field
-    problem = f'{file} has no field "{(fields or TEXTS)[0]}", only {", ".join(map(repr, list(names)[:8]))}'
-    raise UserError(problem, key="data.fields", hint=_AS_RECORDS)
+    there = [field for field in reading.fields or (*TEXTS, IDS[0]) if field in names]
+    if not there:
+        problem = f'{file} has no field "{(reading.fields or TEXTS)[0]}", only {", ".join(map(repr, list(names)[:8]))}'
+        raise UserError(problem, key="data.fields", hint="name the fields with the text")
+    return list(reading.fields or there[:1])
 
 
 def parts(name: str, reading: Reading) -> Iterator[Part]:
@@ -64,33 +62,23 @@ def parts(name: str, reading: Reading) -> Iterator[Part]:
             for start, stop in pairwise(rows * number // count for number in range(count + 1)):
                 yield part(place={"group": group, "rows": [start, stop]}, bytes=math.ceil(nbytes / count))
     else:
-        field = _field_of_lines(path, reading)
-        for start, stop in pairwise(_line_starts(_lines(path, field, reading), reading.part_bytes)):
-            yield part(place={"field": field, "range": [start, stop]}, bytes=stop - start)
+        fields = _fields_of_lines(path, reading)
+        for start, stop in pairwise(_line_starts(_lines(path, fields, reading), reading.part_bytes)):
+            yield part(place={"fields": fields, "range": [start, stop]}, bytes=stop - start)
 
 
-def read(part: Part, reading: Reading) -> list[bytes]:
+def read(part: Part, reading: Reading) -> list[Content]:
     path = Path(part.file)
     if "group" in part.place:
         start, stop = part.place["rows"]
-        column = _column(path, path.stat().st_mtime_ns, part.place["group"], reading)
-        texts = [_text(value, path) for value in column[start:stop].to_pylist()]
-    elif "range" in part.place:
-        field = part.place["field"]
-        texts = _texts_in_lines(_lines(path, field, reading), *part.place["range"], field or TEXTS[0])
-    else:
-        texts = _texts(path, reading)
-    return [text.encode(errors="replace") for text in texts]
-
-
-def _text(value: Any, path: Path) -> str:
-    """The text in a field; empty for a missing value."""
-    if is_empty(value):
-        return ""
-    if not isinstance(value, str):
-        problem = f"{path.name} has a {type(value).__name__} where a text is expected"
-        raise UserError(problem, key="data.fields", hint=_AS_RECORDS)
-    return value
+        table = _table(path, path.stat().st_mtime_ns, part.place["group"], reading)
+        records = map(record_decoder(table.schema), table[start:stop].to_pylist())
+        return [document_of(record, reading.fields or table.column_names, path.name) for record in records]
+    if "range" in part.place:
+        fields = part.place["fields"]
+        records = _records_in_lines(_lines(path, fields, reading), *part.place["range"])
+        return [document_of(record, fields or [*record], path.name) for record in records]
+    return list(_contents(path, reading))
 
 
 def _document(path: Path, reading: Reading) -> Document:
@@ -101,37 +89,38 @@ def _document(path: Path, reading: Reading) -> Document:
     return document
 
 
-def _texts(path: Path, reading: Reading) -> Iterator[str]:
-    """The texts of a whole file in any format."""
+def _contents(path: Path, reading: Reading) -> Iterator[Content]:
+    """The documents of a whole file in any format."""
     reader = formats.reader(path)
     assert reader is not None, f"{path} was accepted"
-    field = None
+    fields = None
     for record in reader(_document(path, reading), None):
-        field = field or text_field(record, reading.fields, path.name)
-        yield _text(record.get(field), path)
+        fields = fields or _fields(record, reading, path.name)
+        yield document_of(record, fields, path.name)
 
 
-def _field_of_lines(path: Path, reading: Reading) -> str | None:
-    """The text field if the file is JSON Lines in UTF-8, judged by its first line."""
+def _fields_of_lines(path: Path, reading: Reading) -> list[str] | None:
+    """The fields to read if the file is JSON Lines in UTF-8, judged by its first line."""
     if formats.reader(path) is not json_values.read or reading.encoding is not None:
         return None
     with compressed.opened(path) as file:
         line = file.readline(LARGEST_GROUP_BYTES)
-    with suppress(ValueError, RecursionError):
+    with suppress(ValueError, RecursionError, UserError):
         record = json.loads(line.decode("utf-8-sig"), strict=False)
         if isinstance(record, Mapping):
-            return next((name for name in reading.fields or TEXTS if name in record), None)
+            return _fields(record, reading, path.name)
     return None
 
 
-def _lines(path: Path, field: str | None, reading: Reading) -> Path:
-    """The records as uncompressed JSON Lines: the file's own if their `field` is known, and otherwise a copy."""
-    if field is not None:
+def _lines(path: Path, fields: Sequence[str] | None, reading: Reading) -> Path:
+    """The records as uncompressed JSON Lines: the file's own if their `fields` are known, and otherwise a copy."""
+    if fields is not None:
         return unpacking.decompressed(path)
 
     def lines() -> Iterator[bytes]:
-        for text in _texts(path, reading):
-            yield json.dumps({TEXTS[0]: text}, ensure_ascii=False).encode(errors="replace") + b"\n"
+        for content in _contents(path, reading):
+            record = {TEXTS[0]: content.decode()} if isinstance(content, bytes) else {IDS[0]: content.tolist()}
+            yield json.dumps(record, ensure_ascii=False).encode() + b"\n"
 
     return unpacking.cached_copy(path, (reading.fields, reading.encoding), lines)
 
@@ -149,18 +138,20 @@ def _line_starts(path: Path, distance: int) -> Iterator[int]:
     yield size
 
 
-def _texts_in_lines(path: Path, start: int, stop: int, field: str) -> Iterator[str]:
+def _records_in_lines(path: Path, start: int, stop: int) -> Iterator[Mapping[str, Any]]:
     decode = json.JSONDecoder(strict=False).decode
     for number, line in enumerate(unpacking.read_range(path, start, stop).split(b"\n"), 1):
         if not line or line.isspace():
             continue
         try:
-            value = decode(line.removeprefix(codecs.BOM_UTF8).decode(errors="replace")).get(field)
-        except (ValueError, RecursionError, AttributeError):
+            record = decode(line.removeprefix(codecs.BOM_UTF8).decode(errors="replace"))
+        except (ValueError, RecursionError):
+            record = None
+        if not isinstance(record, dict):
             problem = f"{path.name}:{_lines_before(path, start) + number} is not a record in JSON"
             hint = "is the file complete? Each record is written as {…}, on a line of its own"
-            raise UserError(problem, key="data.files", hint=hint) from None
-        yield _text(value, path)
+            raise UserError(problem, key="data.files", hint=hint)
+        yield record
 
 
 def _lines_before(path: Path, offset: int) -> int:
@@ -174,22 +165,17 @@ def _row_groups(path: Path, reading: Reading) -> list[tuple[int, int]] | None:
         from pyarrow import parquet
 
         with parquet.ParquetFile(path) as file:
-            field = text_field(file.schema_arrow.names, reading.fields, path.name)
-            groups = [file.metadata.row_group(number) for number in range(file.num_row_groups)]
-    sizes = list[tuple[int, int]]()
-    for group in groups:
-        columns = map(group.column, range(group.num_columns))
-        nbytes = sum(column.total_uncompressed_size for column in columns if column.path_in_schema == field)
-        sizes.append((group.num_rows, nbytes))
+            sizes = columnar.row_group_sizes(file.metadata, _fields(file.schema_arrow.names, reading, path.name))
     return sizes if all(nbytes <= LARGEST_GROUP_BYTES for _, nbytes in sizes) else None
 
 
 @lru_cache(maxsize=1)
-def _column(path: Path, version: int, group: int, reading: Reading) -> Any:
-    """The texts of a row group. The last one is kept, because the survey reads its parts one after the other."""
+def _table(path: Path, version: int, group: int, reading: Reading) -> Any:
+    """The fields of a row group. The last one is kept, because the survey reads its parts one after the other."""
     with columnar.explained(path.name):
         from pyarrow import parquet
 
         with parquet.ParquetFile(path) as file:
-            field = text_field(file.schema_arrow.names, reading.fields, path.name)
-            return file.read_row_group(group, [field], use_threads=False).column(0)
+            names = file.schema_arrow.names
+            fields = [field for field in _fields(names, reading, path.name) if field in names]
+            return file.read_row_group(group, fields, use_threads=False)

@@ -5,6 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
 
 from shoal.data.accounting import Place
 from shoal.data.shards import readers
@@ -53,6 +57,7 @@ class Scanner:
 
     def __init__(self, splits: Splits, reading: Reading, total_bytes: int) -> None:
         self.accounting = splits.accounting("document" if reading.records else "file")
+        self.id_ranges = dict[str, tuple[int, int]]()
         self._splits = splits
         self._reading = reading
         self._total_bytes = total_bytes
@@ -104,16 +109,24 @@ class Scanner:
                 filled = [document for document in documents if len(document)]
                 if self._reading.records and len(filled) < len(documents):
                     self.accounting.drop(Place(self._splits.name(path)), "no text", len(documents) - len(filled))
+                ids = [document for document in filled if not isinstance(document, bytes)]
+                if ids:
+                    part = part.model_copy(update={"opens": False, "closes": False})
+                    self._note_ids(self._splits.name(path), np.concatenate(ids))
                 if filled:
                     yield Scanned(
                         part=part.model_copy(update={"digest": digest_of(documents)}),
                         bytes=sum(map(len, filled)),
                         documents=len(filled),
-                        has_ids=not isinstance(filled[0], bytes),
+                        has_ids=bool(ids),
                         excerpts=self._excerpts(filled),
                     )
         except UnusableFileError as reason:
             self.accounting.drop(Place(self._splits.name(path)), str(reason))
+
+    def _note_ids(self, file: str, ids: NDArray[Any]) -> None:
+        smallest, largest = self.id_ranges.get(file, (0, 0))
+        self.id_ranges[file] = (min(smallest, int(ids.min())), max(largest, int(ids.max())))
 
     def _excerpts(self, documents: Sequence[Content]) -> list[tuple[str, str]]:
         """The excerpts that begin in these documents. They are equally far apart throughout the corpus."""

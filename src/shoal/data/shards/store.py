@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from shoal.data import tokens
 from shoal.data.shards import readers
 from shoal.data.shards.index import Index
-from shoal.data.shards.parts import Part, Shard
+from shoal.data.shards.parts import LARGE_BYTES, Part, Shard
 from shoal.data.shards.tokenising import tokens_of
 from shoal.data.tokenizer import Tokenizer
 from shoal.errors import UserError
@@ -86,7 +86,8 @@ class Store:
         Raises:
             UserError: as `make`.
         """
-        return np.array(self._open(number).train)
+        mapped = self._open(number).train
+        return mapped if self.index.shards[number].bytes > LARGE_BYTES else np.array(mapped)
 
     def put(self, number: int, data: bytes) -> None:
         """Store a token file that another member has sent.

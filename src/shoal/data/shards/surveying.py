@@ -9,10 +9,12 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NoReturn
 
-from shoal.data import documents, formats, tokens
+from pydantic import Field
+
+from shoal.data import documents, formats, token_arrays, tokens
 from shoal.data.accounting import Accounting
 from shoal.data.shards import readers
-from shoal.data.shards.parts import Reading, Shard, Stored, hash_of
+from shoal.data.shards.parts import LARGE_BYTES, Reading, Shard, Stored, hash_of
 from shoal.data.shards.readers import NOT_TEXT
 from shoal.data.shards.scanning import NOT_RECORDS, Scanned, Scanner
 from shoal.data.splits import Splits, find_files, find_splits
@@ -66,6 +68,7 @@ class Survey(Stored):
         key: a hash of the files' paths, sizes and times, and of the settings.
         validation: the held-out shard comes from validation files.
         accounting: as `Accounting.to_json` gives it.
+        id_ranges: the smallest and the largest id of each local file of ready tokens.
     """
 
     key: str
@@ -74,6 +77,7 @@ class Survey(Stored):
     held_out: Shard | None
     validation: bool
     accounting: dict[str, Any] | None
+    id_ranges: dict[str, tuple[int, int]] = Field(default_factory=dict)
 
     @property
     def bytes(self) -> int:
@@ -90,8 +94,10 @@ class Survey(Stored):
 
     def sample(self, nbytes: int) -> Iterator[str]:
         """About `nbytes` of the training text, in short pieces from all over the corpus. It is always the same."""
-        count = min(len(self.train), max(_SOURCES[self.is_remote], math.ceil(nbytes * len(self.train) / self.bytes)))
-        shards = [self.train[(2 * number + 1) * len(self.train) // (2 * count)].shard for number in range(count)]
+        usual = [self.train[number].shard for number in usual_ones([each.shard.bytes for each in self.train])]
+        wanted = math.ceil(nbytes * len(usual) / sum(shard.bytes for shard in usual))
+        count = min(len(usual), max(_SOURCES[self.is_remote], wanted))
+        shards = [usual[(2 * number + 1) * len(usual) // (2 * count)] for number in range(count)]
         share = nbytes / sum(shard.bytes for shard in shards)
         owed_bytes = 0.0
         with readable():
@@ -172,7 +178,8 @@ def _survey(
 ) -> Survey:
     total_bytes = sum(path.stat().st_size for path in (*splits.train, *splits.validation))
     records = reading.fields is not None or all(map(formats.reader, splits.train))
-    reading = reading.model_copy(update={"records": records, "part_bytes": shard_bytes(total_bytes)})
+    arrays = reading.encoding is None and bool(splits.train) and all(map(token_arrays.is_token_array, splits.train))
+    reading = reading.model_copy(update={"records": records, "arrays": arrays, "part_bytes": shard_bytes(total_bytes)})
     scanner = Scanner(splits, reading, total_bytes)
     train = scanner.scan(splits.train) + _listed(remote[0], reading)
     if not train:
@@ -190,12 +197,18 @@ def _survey(
         held_out=Measured.of(held).shard if held else None,
         validation=validation,
         accounting=None if remote[0] else scanner.accounting.to_json(),
+        id_ranges=scanner.id_ranges,
     )
 
 
 def shard_bytes(total_bytes: int) -> int:
     """The size of a corpus's shards: a power of two that grows with the square root, as their number does."""
     return max(LEAST_SHARD_BYTES, 1 << math.ceil(math.log2(128 * max(1, total_bytes)) / 2))
+
+
+def usual_ones(sizes: Sequence[int]) -> list[int]:
+    """The positions of the shards or parts that are not too large to be read before the first step; at least one."""
+    return [number for number, size in enumerate(sizes) if size <= LARGE_BYTES] or [0]
 
 
 def _listed(names: Sequence[str], reading: Reading) -> list[Scanned]:
@@ -246,7 +259,8 @@ def _take_held_out(groups: Sequence[list[Scanned]], share: float) -> list[Scanne
     total_bytes = sum(each.bytes for group in groups for each in group)
     is_remote = readers.is_remote(groups[-1][0].part)
     if total_bytes > SMALL_BYTES and (is_remote or share * total_bytes > HELD_OUT_BYTES):
-        chosen = sorted(groups, key=lambda group: hash_of(group[0].part.identity))[: _SOURCES[is_remote]]
+        usual = [groups[number] for number in usual_ones([sum(each.bytes for each in group) for group in groups])]
+        chosen = sorted(usual, key=lambda group: hash_of(group[0].part.identity))[: _SOURCES[is_remote]]
         most_bytes = HELD_OUT_BYTES / len(chosen)
     held = list[Scanned]()
     for group in chosen:
@@ -262,5 +276,6 @@ def _take_held_out(groups: Sequence[list[Scanned]], share: float) -> list[Scanne
 
 def _bounded(parts: Sequence[Scanned]) -> list[Scanned]:
     """The parts of validation files, or evenly spaced ones if they are too large."""
+    parts = parts and [parts[number] for number in usual_ones([each.bytes for each in parts])]
     stride = math.ceil(sum(each.bytes for each in parts) / (2 * HELD_OUT_BYTES))
     return list(parts[:: max(1, stride)])

@@ -55,8 +55,13 @@ def _batches(documents: Iterable[Piece]) -> Iterator[list[Piece]]:
 
 
 def _checked(ids: NDArray[Any], part: Part, vocab: int) -> NDArray[Any]:
-    if ids.min() < 0 or ids.max() >= vocab:
-        token = ids.min() if ids.min() < 0 else ids.max()
-        problem = f"{part.file} has token {token}, but the tokenizer's vocabulary has only {vocab}"
-        raise UserError(problem, key="data.tokenizer", hint="name the tokenizer that the file was made with")
+    check_ids(int(ids.min()), int(ids.max()), part.file, vocab)
     return ids
+
+
+def check_ids(smallest: int, largest: int, file: str, vocab: int) -> None:
+    """Raise a `UserError` unless the ready ids of `file` are all in the vocabulary."""
+    if smallest < 0 or largest >= vocab:
+        token = smallest if smallest < 0 else largest
+        problem = f"{file} has token {token}, but the tokenizer's vocabulary has only {vocab}"
+        raise UserError(problem, key="data.tokenizer", hint="name the tokenizer that the file was made with")

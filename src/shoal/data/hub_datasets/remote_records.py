@@ -1,0 +1,126 @@
+"""Reads the records of a Parquet or JSON Lines file on the Hub, and requests only the bytes that they need."""
+
+from __future__ import annotations
+
+import io
+import json
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import PurePosixPath
+from typing import Any, BinaryIO
+
+from shoal.data import compressed
+from shoal.data.formats import Record, columnar, json_values
+from shoal.data.formats.column_types import record_decoder
+from shoal.data.hub_datasets.remote_files import KEY, RemoteFile
+from shoal.errors import UserError
+
+REQUEST_BYTES = 1 << 23
+"""The most that is requested ahead of what has been read."""
+_HEAD_BYTES = 1 << 22
+_FOOTERS = 32
+"""Footers that stay in memory. That of a large file has several megabytes, and all its shards need it."""
+
+
+def is_parquet(path: str) -> bool:
+    return path.lower().endswith(".parquet")
+
+
+def is_compressed(path: str) -> bool:
+    return path.lower().endswith(compressed.ENDINGS)
+
+
+def is_json(path: str) -> bool:
+    name = PurePosixPath(path.lower())
+    return PurePosixPath(name.stem if is_compressed(path) else name).suffix in (".jsonl", ".ndjson", ".json")
+
+
+# ----------------------------------------------------------------------------------------------------------- Parquet
+
+
+@lru_cache(_FOOTERS)
+def _footer(file: RemoteFile) -> Any:
+    with columnar.explained(file.name):
+        from pyarrow import parquet
+
+        return parquet.read_metadata(file.open())
+
+
+def row_groups(file: RemoteFile, fields: Collection[str]) -> list[tuple[int, int]]:
+    """As `columnar.row_group_sizes`."""
+    return columnar.row_group_sizes(_footer(file), fields)
+
+
+def first_rows(file: RemoteFile) -> list[int]:
+    """The first row of each row group, followed by the number of rows."""
+    footer = _footer(file)
+    rows = [0]
+    for group in range(footer.num_row_groups):
+        rows.append(rows[-1] + footer.row_group(group).num_rows)
+    return rows
+
+
+def parquet_records(file: RemoteFile, rows: range, fields: Collection[str] | None) -> Iterator[Record]:
+    """The `fields` of the `rows`. Other columns and other row groups are not downloaded."""
+    firsts = first_rows(file)
+    groups = [group for group in range(len(firsts) - 1) if firsts[group] < rows.stop and rows.start < firsts[group + 1]]
+    if not groups:
+        return
+    with columnar.explained(file.name):
+        from pyarrow import parquet
+
+        reader = parquet.ParquetFile(file.open(), metadata=_footer(file), buffer_size=REQUEST_BYTES, pre_buffer=False)
+        decode = record_decoder(reader.schema_arrow)
+        row = firsts[groups[0]]
+        for batch in columnar.batches_of(reader, groups, fields):
+            wanted = batch.slice(0, rows.stop - row).slice(min(batch.num_rows, max(0, rows.start - row)))
+            yield from map(decode, wanted.to_pylist())
+            row += batch.num_rows
+            if row >= rows.stop:
+                return
+
+
+# -------------------------------------------------------------------------------------------------------- JSON Lines
+
+
+def json_records(file: RemoteFile, span: range) -> Iterator[Record]:
+    """The records whose lines begin within the bytes `span`. A compressed file is read whole."""
+    if is_compressed(file.path):
+        with compressed.unpacked(io.BufferedReader(file.open(), REQUEST_BYTES // 4), file.name, file.size) as lines:
+            yield from (_record(line, file) for line in _lines(lines, file) if line.strip())
+        return
+    raw = file.open()
+    position = raw.seek(max(0, span.start - 1))
+    lines = _lines(io.BufferedReader(raw, min(REQUEST_BYTES, len(span) + len(span) // 16 + 4096)), file)
+    if span.start:
+        position += len(next(lines, b""))  # the rest of a line that has begun earlier
+    while position < span.stop and (line := next(lines, b"")):
+        position += len(line)
+        if line.strip():
+            yield _record(line, file)
+
+
+def json_head(file: RemoteFile) -> tuple[list[Record], int]:
+    """The records in the first bytes of the file, and the number of these bytes. No records if it is not JSON Lines."""
+    head = file.read(0, _HEAD_BYTES)
+    records = list[Record]()
+    with suppress(UserError), compressed.unpacked(io.BytesIO(head), file.name, len(head)) as lines:
+        for line in _lines(lines, file):  # it usually ends with an error, within a record
+            if line.strip():
+                records.append(_record(line, file))
+    return records, len(head)
+
+
+def _lines(stream: BinaryIO, file: RemoteFile) -> Iterator[bytes]:
+    while line := stream.readline(json_values.MOST + 1):
+        if len(line) > json_values.MOST:
+            raise UserError(f"{file.name} has a record of more than {json_values.MOST:,} bytes", key=KEY)
+        yield line
+
+
+def _record(line: bytes, file: RemoteFile) -> Record:
+    with suppress(ValueError, RecursionError):
+        if isinstance(record := json.loads(line.decode("utf-8-sig", "replace"), strict=False), dict):
+            return record
+    raise UserError(f"{file.name} has a line that is not a record", key=KEY, hint="download its files, and name those")

@@ -1,0 +1,90 @@
+"""The reader of a dataset on the Hub, which a job names with its commit. Any member can read its parts there."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Iterator
+from contextlib import suppress
+
+from pydantic import ValidationError
+
+from shoal.data import compressed, record_texts
+from shoal.data.hub_datasets import copies, names
+from shoal.data.hub_datasets.listings import Listing, Piece
+from shoal.data.shards.parts import LARGE_BYTES, Content, Part, Reading
+from shoal.data.shards.surveying import shard_bytes
+from shoal.errors import Notice, UserError
+
+REMOTE = True
+LARGEST_PIECE_BYTES = LARGE_BYTES // 4
+MOST_PIECES = 100_000
+"""Of a dataset that would have more, only some files are used. They still have several hundred gigabytes of text."""
+HEADS = 16
+HEAD_BYTES = 1 << 22
+"""Of so many large parts, the first few megabytes are parts of their own, with which a run can begin at once."""
+_USUAL_COMPRESSION = 2
+
+
+class _Place(Piece):
+    """The documents of a piece that begin within its first `head_bytes` of text if `is_head`, or else the others."""
+
+    head_bytes: int = 0
+    is_head: bool = False
+
+
+def accepts(name: str, reading: Reading) -> bool:
+    return names.pinned(name) is not None
+
+
+def parts(name: str, reading: Reading) -> Iterator[Part]:
+    listing = copies.listing(name)
+    if not listing.first_records:
+        hint = "give its name to `shoal pretrain` or `shoal finetune`, which copy it"
+        raise UserError("its files cannot be read in parts", key="data.files", value=name, hint=hint)
+    fields = record_texts.text_fields(listing.first_records, listing.dataset.repository, reading.fields)
+    is_text = not record_texts.has_ids(listing.first_records, fields)
+    piece_bytes = min(LARGEST_PIECE_BYTES, shard_bytes(_USUAL_COMPRESSION * listing.size))
+    pieces = list(_bounded(listing, piece_bytes).pieces(fields, piece_bytes))
+    large = [number for number, (_, nbytes) in enumerate(pieces) if nbytes > LARGE_BYTES and is_text]
+    with_head = {*large[:: max(1, len(large) // HEADS)][:HEADS]}
+    for number, (piece, nbytes) in enumerate(pieces):
+        places = [(piece.model_dump(exclude_defaults=True), nbytes)]
+        if number in with_head:
+            rest = {**places[0][0], "head_bytes": HEAD_BYTES}
+            places = [({**rest, "is_head": True}, HEAD_BYTES), (rest, nbytes - HEAD_BYTES)]
+        for place, size in places:
+            yield Part(reader="hub", file=piece.file.repository, place=place, bytes=size, opens=is_text, closes=is_text)
+
+
+def _bounded(listing: Listing, piece_bytes: int) -> Listing:
+    stride = math.ceil(_USUAL_COMPRESSION * listing.size / piece_bytes / MOST_PIECES)
+    if stride == 1 or listing.dataset.rows is not None:
+        return listing
+    files = listing.files[::stride]
+    text = f"{listing.dataset.repository} is very large: {len(files):,} of its {len(listing.files):,} files are used"
+    warnings.warn(text, Notice, stacklevel=2)
+    return Listing(listing.dataset, files)
+
+
+def read(part: Part, reading: Reading) -> Iterator[Content]:
+    """Raises `Unreachable` if the Hub does not answer, and another `UserError` if the part is invalid or refused."""
+    place = _place_of(part)
+    most_bytes = max(compressed.LEAST_BYTES, 8 * part.bytes)
+    nbytes = 0
+    for record in place.records():
+        document = record_texts.document_of(record, place.fields, place.file.name)
+        if place.is_head or nbytes >= place.head_bytes:
+            yield document
+        nbytes += len(document)
+        if place.is_head and nbytes >= place.head_bytes:
+            return
+        if nbytes > most_bytes:
+            hint = "download the dataset's files, and name those"
+            raise UserError(f"{place.file.name} has far more text than was expected", key="data.files", hint=hint)
+
+
+def _place_of(part: Part) -> _Place:
+    with suppress(ValidationError):
+        return _Place.model_validate(part.place)
+    raise UserError("the corpus's index names something else than a file on the Hub", key="data.files")

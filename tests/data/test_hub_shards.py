@@ -1,0 +1,201 @@
+"""A sharded corpus whose dataset stays on a local Hub, from which it is read in ranges."""
+
+import gzip
+import json
+import random
+import shutil
+
+import huggingface_hub
+import pyarrow
+import pytest
+
+import hub_repositories
+from hub_repositories import parquet_files
+from shoal.data import shards, sources
+from shoal.data.hub_datasets import listings, remote_files, remote_records
+from shoal.data.hub_datasets.source import Unreachable
+from shoal.data.shards import hub as hub_reader
+from shoal.data.shards import readers, surveying
+from shoal.data.shards.parts import Part, Reading
+from shoal.errors import Notice, UserError
+from shoal.utils import hub as hub_client
+
+pytestmark = pytest.mark.system
+
+
+def texts(count):
+    generator = random.Random(0)
+    return [f"{number} ü {generator.randbytes(generator.randrange(100, 200)).hex()}" for number in range(count)]
+
+
+def json_lines(documents):
+    return "".join(f"{json.dumps({'url': 'a.org', 'text': text})}\r\n" for text in documents).encode()
+
+
+@pytest.fixture
+def hub(tmp_path, monkeypatch):
+    monkeypatch.setattr(surveying, "LEAST_SHARD_BYTES", 1024)
+    monkeypatch.setattr(surveying, "SMALL_BYTES", 10_000)
+    monkeypatch.setattr(remote_files, "FIRST_RETRY_S", 0.01)
+    monkeypatch.setattr(remote_files, "_connection", remote_files._Connection())
+    remote_records._footer.cache_clear()
+    with hub_repositories.serving(tmp_path / "cache", monkeypatch) as server:
+        yield server
+
+
+def published(hub, files, rows=""):
+    return f"zoo/web@{hub.add('zoo/web', files).head}:default:train{rows}"
+
+
+def load(name, base, **values):
+    settings = {"tokenizer": "bytes", "sequence": 16, "held_out": 0.0, "args": {}} | values
+    return sources.load(source="shards", files=[name], base=base, **settings)
+
+
+def documents_in(name):
+    parts = list(hub_reader.parts(name, Reading()))
+    return parts, [document.decode() for part in parts for document in hub_reader.read(part, Reading())]
+
+
+@pytest.fixture
+def file(hub):
+    content = random.Random(0).randbytes(300_000)
+    commit = hub.add("zoo/web", {"a b/#1.parquet": content}).head
+    return remote_files.RemoteFile(repository="zoo/web", commit=commit, path="a b/#1.parquet", size=len(content))
+
+
+def test_run_downloads_its_first_block_and_a_member_reads_the_same_tokens(hub, tmp_path, monkeypatch):
+    monkeypatch.setattr(hub_reader, "LARGEST_PIECE_BYTES", 6000)
+    files = parquet_files(texts(30_000), files=150, rows_per_group=20)
+    name = published(hub, files)
+    monkeypatch.setattr(listings, "SAMPLED_FOOTERS", 2)
+    corpus = load(name, tmp_path, held_out=0.05)
+    index = corpus.index
+    assert len({path for path, _ in hub.ranges}) < 30 and not [each for each in hub.requests if "00077" in each][1:]
+    assert len(index.blocks) > 100 and abs(index.tokens / sum(len(text) + 2 for text in texts(30_000)) - 1) < 0.05
+
+    number = index.blocks[7].shards[0]
+    assert not corpus.store.has(number)
+    digest = corpus.store.digest(number)
+    index.public().write(tmp_path / "friend.index")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "friend"))
+    friend = load("friend.index", tmp_path)
+    hub.requests.clear()
+    assert friend.store.digest(number) == digest
+    assert 1 <= len(hub.requests) <= 2 and all("/resolve/" in each for each in hub.requests)
+
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
+    shutil.rmtree(tmp_path / "cache/shoal/hub-datasets")
+    resumed = load(name, tmp_path, held_out=0.05)
+    assert resumed.train.batch([0])[0].equal(corpus.train.batch([0])[0]) and len(resumed.held_out)
+    with pytest.raises(Unreachable, match="offline mode is on"):
+        resumed.store.make([index.blocks[8].shards[0]])
+
+
+@pytest.mark.parametrize(
+    ("files", "rows", "selected"), [(3, "", slice(None)), (40, "", slice(None)), (40, ":95-333", slice(95, 333))]
+)
+def test_parts_of_parquet_files_have_each_record_once(hub, files, rows, selected):
+    documents = texts(2000)
+    contents = parquet_files(documents[:1600], files=files, rows_per_group=4)
+    (unlike,) = parquet_files(documents[1600:], files=1, rows_per_group=170).values()
+    parts, read = documents_in(published(hub, contents | {"data/train-99999-of-99999.parquet": unlike}, rows))
+    assert read == documents[selected] and len(parts) > 5
+    assert not rows or len({path for path, _ in hub.ranges}) == 9
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "json.gz", "jsonl.zst"])
+def test_parts_of_json_lines_have_each_record_once(hub, suffix):
+    packers = {"jsonl": bytes, "json.gz": gzip.compress, "jsonl.zst": lambda data: pyarrow.compress(data, "zstd", True)}
+    documents = texts(400)
+    files = {f"train-{half}.{suffix}": packers[suffix](json_lines(documents[half * 200 :][:200])) for half in range(2)}
+    parts, read = documents_in(published(hub, files))
+    assert read == documents and (len(parts) > 4) == (suffix == "jsonl")
+    assert abs(sum(part.bytes for part in parts) / sum(map(len, documents)) - 1) < 0.05
+
+
+def test_run_begins_with_the_heads_of_large_compressed_files(hub, tmp_path, monkeypatch):
+    for module in (hub_reader, surveying):
+        monkeypatch.setattr(module, "LARGE_BYTES", 50_000)
+    monkeypatch.setattr(hub_reader, "HEADS", 2)
+    monkeypatch.setattr(hub_reader, "HEAD_BYTES", 10_000)
+    monkeypatch.setattr(remote_records, "REQUEST_BYTES", 1 << 15)
+    monkeypatch.setattr(remote_records, "_HEAD_BYTES", 1 << 16)
+    documents = texts(6000)
+    files = {f"train-{each}.json.gz": gzip.compress(json_lines(documents[each::4])) for each in range(4)}
+    corpus = load(published(hub, files), tmp_path, held_out=0.05)
+    assert [len(block.shards) for block in corpus.index.blocks] == [2, 1, 1, 1, 1]
+    assert sum(nbytes for path, nbytes in hub.ranges if path != "train-0.json.gz") < len(files["train-0.json.gz"]) / 3
+    text = b"".join(corpus.store.read(number).tobytes() for number in range(len(corpus.index.shards)))
+    assert sorted(text.decode().split("\0")[:-1]) == sorted(documents)
+
+
+def test_only_some_files_of_a_huge_dataset_are_used(hub, monkeypatch):
+    monkeypatch.setattr(hub_reader, "MOST_PIECES", 10)
+    with pytest.warns(Notice, match=r"zoo/web is very large: \d of its 12 files are used"):
+        parts, _ = documents_in(published(hub, parquet_files(texts(600), files=12, rows_per_group=25)))
+    assert len(parts) <= 10
+
+
+def test_read_survives_failures_a_rate_limit_and_broken_answers(hub, file, monkeypatch):
+    waits = []
+    monkeypatch.setattr(remote_files.time, "sleep", waits.append)
+    hub.failures += [(503, {}), (429, {"RateLimit": '"resolvers";r=0;t=55'}), (429, {"Retry-After": "70"})]
+    hub.range_limit = 100_000
+    with pytest.warns(Notice, match="waiting for the Hub's rate limit"):
+        assert file.read(10, 10**9) == hub.repositories["zoo/web"].files[file.path][10:]
+    assert {55, 70} <= {*map(round, waits)}
+
+
+@pytest.mark.parametrize(
+    ("status", "headers", "kind", "message"),
+    [
+        (500, {}, Unreachable, "cannot be reached"),
+        (429, {"Retry-After": "9999"}, Unreachable, "limits this machine's requests"),
+        (401, {"X-Error-Code": "GatedRepo"}, UserError, "this dataset is gated"),
+        (404, {"X-Error-Code": "EntryNotFound"}, UserError, "the dataset has no file a b/#1.parquet"),
+    ],
+)
+def test_lasting_failure_ends_with_one_line(hub, file, monkeypatch, status, headers, kind, message):
+    monkeypatch.setattr(hub_client, "ANSWER_S", 0.1)
+    hub.failures += [(status, headers)] * 100
+    with pytest.raises(UserError, match=message) as raised:
+        remote_records.first_rows(file)
+    assert type(raised.value) is kind
+
+
+def test_silent_hub_and_damaged_file_end_with_one_line(hub, file, monkeypatch):
+    with pytest.raises(UserError, match=r"#1\.parquet cannot be read"):
+        remote_records.first_rows(file)
+    monkeypatch.setattr(hub_client, "ANSWER_S", 0.1)
+    monkeypatch.setattr(hub_client, "STALL_S", 0.3)
+    hub.silent_on = "GET"
+    with pytest.raises(Unreachable, match="cannot be reached"):
+        file.read(0, 10)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"repository": "../api"},
+        {"repository": "zoo/web/../../api"},
+        {"repository": "zoo/web\n"},
+        {"commit": "main"},
+        {"path": "../../../api/whoami-v2"},
+        {"path": "/a.parquet"},
+        {"path": "a\\b.parquet"},
+        {"endpoint": "another"},
+    ],
+)
+def test_index_of_another_member_names_only_files_of_a_repository(hub, file, change):
+    place = {"file": file.model_dump() | change, "fields": ["text"], "unit": "rows", "start": 0, "stop": 1}
+    with pytest.raises(UserError, match="names something else than a file on the Hub"):
+        list(readers.pieces_of(Part(reader="hub", file="zoo/web", place=place, bytes=1), Reading()))
+    assert not hub.requests
+
+
+def test_sample_for_a_tokenizer_has_the_text(hub, tmp_path):
+    documents = texts(300)
+    survey = shards.survey([published(hub, parquet_files(documents, files=2, rows_per_group=10))], tmp_path, held_out=0)
+    assert len(sample := list(survey.sample(10_000))) > 20 and {*sample} <= {*documents}
