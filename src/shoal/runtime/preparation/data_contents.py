@@ -3,16 +3,26 @@
 from __future__ import annotations
 
 import glob
+import re
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from shoal.data import compressed, documents, formats, ignored_folders
+from shoal.data.accounting import is_empty
 from shoal.data.file_kinds import is_auxiliary, is_settings
+from shoal.data.records import Forms
 from shoal.data.splits import find_files, search
+from shoal.data.tasks import fields
+from shoal.data.tasks.fields import Records
 from shoal.data.tasks.image_folders import FORMATS as IMAGE_FORMATS
+from shoal.errors import UserError
+from shoal.job import Job
 
+COMPARED_FILES = 16
+"""Files whose fields are compared. Files whose names differ only in numbers count as one."""
 INSPECTED = 4
 """Files of each suffix whose beginning is read, to tell text from binary data."""
 FEW_TEXTS = 2
@@ -20,6 +30,28 @@ SMALL_SHARE = 0.02
 """So few texts with at most this share of the records' bytes only accompany them, as a script that has made them."""
 _LISTED = 3
 """Files of one suffix that a command names singly."""
+
+Choices = dict[str, tuple[Any, str]]
+"""Key of the job → its value and the reason."""
+Command = Callable[[Sequence[str]], str]
+"""The user's command with other data."""
+
+
+@dataclass(frozen=True, slots=True)
+class SampledFile:
+    """A file of records, with the first of them."""
+
+    path: Path
+    records: Records
+
+    @property
+    def name(self) -> str:
+        return shown(self.path)
+
+    @property
+    def filled(self) -> list[str]:
+        """The fields that hold something."""
+        return [*dict.fromkeys(key for record in self.records for key in record if not is_empty(record[key]))]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,9 +88,33 @@ class Contents:
         return len(self.paths) - len(self.images)
 
     @property
-    def has_much_text(self) -> bool:
-        """Whether the texts might be the data, and not the records."""
-        return len(self.texts) > FEW_TEXTS or _size(self.texts) > SMALL_SHARE * _size(self.tables)
+    def has_only_images(self) -> bool:
+        return bool(self.images) and not self.tables and not self.texts
+
+    @property
+    def table_bytes(self) -> int:
+        return _size(self.tables)
+
+    def holds_records(self, job: Job, data: Sequence[str], command: Command) -> bool:
+        """Whether the records are to be learned, and not the plain text. `data` is as the user has typed it.
+
+        Raises:
+            UserError: either may be meant.
+        """
+        if not self.tables:
+            return False
+        has_little_text = len(self.texts) <= FEW_TEXTS and _size(self.texts) <= SMALL_SHARE * self.table_bytes
+        if has_little_text or job.data.fields is not None:
+            return True
+        usable = [file for file in opened(self.tables, job) if _has_samples(file)]
+        if not usable:
+            return False
+        problem = f"it has records, such as {usable[0].name}, and plain text, such as {shown(self.texts[0])}"
+        readings = {
+            "learn the records": command(_patterns_for(data, self.tables)),
+            "learn the text": command(_patterns_for(data, self.texts)),
+        }
+        raise ambiguous(problem, readings)
 
     def remark(self, *, left_out: bool) -> str:
         """The end of a sentence that names the ignored folders, and says whether they are `left_out` or read."""
@@ -66,6 +122,34 @@ class Contents:
             return ""
         folders = ignored_folders.describe(self.ignored, Path.cwd())
         return f", without {folders}" if left_out else f", and also those in {folders}; name less to leave them out"
+
+
+def ambiguous(problem: str, readings: Mapping[str, str], *, key: str = "DATA") -> UserError:
+    """The error that lists a command for each purpose in `readings`."""
+    hint = "; ".join(f"to {purpose}, type `{command}`" for purpose, command in readings.items())
+    return UserError(problem, key=key, hint=hint)
+
+
+def opened(paths: Sequence[Path], job: Job) -> list[SampledFile]:
+    """Those of the first few unlike files that have records."""
+    unlike = dict[str, Path]()
+    for path in paths:
+        if formats.reader(path) and not formats.is_metadata(path):
+            unlike.setdefault(re.sub(r"\d+", "", path.name), path)
+    compared = [*unlike.values()][:COMPARED_FILES]
+    files = [SampledFile(path, fields.first_records_in([path], job.data.encoding)) for path in compared]
+    return [file for file in files if file.records]
+
+
+def _has_samples(file: SampledFile) -> bool:
+    """Whether the file is a dataset, as opposed to the settings of a program."""
+    if fields.has_labels(file.records, None, encoder=True) or fields.has_preferences(file.records, None):
+        return True
+    try:
+        forms = Forms(file.records, file.name)
+        return len(file.records) > 1 and any(map(forms.fitting, file.records))
+    except UserError:
+        return False
 
 
 def _size(paths: Sequence[Path]) -> int:
@@ -99,7 +183,7 @@ def shown(path: Path) -> str:
     return str(path.relative_to(here) if path.is_relative_to(here) else path)
 
 
-def patterns_for(data: Sequence[str], wanted: Sequence[Path]) -> list[str]:
+def _patterns_for(data: Sequence[str], wanted: Sequence[Path]) -> list[str]:
     """Names and globs for the `wanted` files among `data`."""
     patterns = list[str]()
     for name in data:

@@ -8,38 +8,30 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from shoal.core.tasks import saved_task, suggested_task, task_of
 from shoal.data import conversion, formats
-from shoal.data.accounting import Accounting, is_empty
+from shoal.data.accounting import Accounting
 from shoal.data.content import plain
 from shoal.data.formats import columnar
 from shoal.data.records import Forms, Rules
 from shoal.data.records.names import ANSWERS, PROMPTS, SYSTEMS, preference_pair
 from shoal.data.splits import find_splits
 from shoal.data.tasks import fields
-from shoal.data.tasks.fields import Records
 from shoal.data.tasks.image_folders import are_splits, find_images, repeated_subfolders
 from shoal.data.tokenizer import has_tokenizer
 from shoal.errors import UserError
 from shoal.job import Job, published
 from shoal.job.model import NEXT_TOKEN
-from shoal.runtime.preparation import model_kinds
-from shoal.runtime.preparation.data_contents import Contents, patterns_for, shown
+from shoal.runtime.preparation import corpus_choices, model_kinds
+from shoal.runtime.preparation.corpus_choices import OTHER_ANSWERS, SHARDS
+from shoal.runtime.preparation.data_contents import Choices, Contents, SampledFile, ambiguous, opened, shown
 from shoal.utils import toml
 from shoal.utils.system import command_line
 from shoal.utils.text import plural
-
-COMPARED_FILES = 16
-"""Files whose fields are compared. Files whose names differ only in numbers count as one."""
-_OTHER_ANSWERS = ("summary", "translation", "reply")
-
-Choices = dict[str, tuple[Any, str]]
-"""Key of the job → its value and the reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,25 +55,11 @@ class Invocation:
         settings = [word for override in self.overrides for word in ("--set", override)]
         return command_line(["shoal", "finetune", self.model, *(data or self.data), *self.options, *settings, *options])
 
+    def with_data(self, data: Sequence[str]) -> str:
+        return self.command(data=data)
+
     def with_fields(self, names: Sequence[str], *options: str) -> str:
         return self.command(*options, "--set", f"data.fields={toml.inline([*names])}")
-
-
-@dataclass(frozen=True, slots=True)
-class SampledFile:
-    """A file of records, with the first of them."""
-
-    path: Path
-    records: Records
-
-    @property
-    def name(self) -> str:
-        return shown(self.path)
-
-    @property
-    def filled(self) -> list[str]:
-        """The fields that hold something."""
-        return [*dict.fromkeys(key for record in self.records for key in record if not is_empty(record[key]))]
 
 
 def interpret(job: Job, invocation: Invocation, *, source: str | None) -> Choices:
@@ -101,8 +79,10 @@ def interpret(job: Job, invocation: Invocation, *, source: str | None) -> Choice
     saved = saved_task(config)
     choices: Choices = {}
     if source is None:
-        choices["data.source"] = _source(job, invocation, saved)
+        choices = _source(job, invocation, saved)
         source = choices["data.source"][0]
+    elif source == SHARDS:
+        choices = corpus_choices.shard_choices(job, invocation.with_data)
     if source == "images" and is_built_in:
         _check_image_folders(job, invocation)
         choices |= _image_classes(job, invocation)
@@ -121,54 +101,31 @@ def interpret(job: Job, invocation: Invocation, *, source: str | None) -> Choice
     return choices | {"model.task": (task, "")}
 
 
-def ambiguous(problem: str, readings: Mapping[str, str], *, key: str = "DATA") -> UserError:
-    """The error that lists a command for each purpose in `readings`."""
-    hint = "; ".join(f"to {purpose}, type `{command}`" for purpose, command in readings.items())
-    return UserError(problem, key=key, hint=hint)
-
-
 # ------------------------------------------------------------------------------------------------------------ source
 
 
-def _source(job: Job, invocation: Invocation, saved: str) -> tuple[str, str]:
+def _source(job: Job, invocation: Invocation, saved: str) -> Choices:
+    if corpus_choices.local_files(job) != job.data.files:
+        return corpus_choices.shard_choices(job, invocation.with_data)
     contents = Contents.of(job.data.files)
     images = contents.images
     takes_images = saved == "image-classification" or job.model.task == "image-classification"
     has_most_images = len(images) > max(len(contents.tables), len(contents.texts))
     if images and (takes_images or (_has_image_processor(job) and has_most_images)):
-        return "images", plural(len(images), "image")
+        return {"data.source": ("images", plural(len(images), "image"))}
     if takes_images:
         hint = "name a folder with a subfolder of images for each class"
         raise UserError("the model classifies images, and there are none", key="DATA", hint=hint)
-    if images and not contents.tables and not contents.texts:
+    if contents.has_only_images:
         hint = 'name an image model, such as "microsoft/resnet-50"'
         raise UserError("these are images, and the model reads text", key="DATA", hint=hint)
-    if holds_records(job, contents, invocation.data, lambda data: invocation.command(data=data)):
-        return "records", f"{plural(len(contents.tables), 'file')} of records{contents.remark(left_out=False)}"
-    return "files", f"{plural(contents.text_count, 'file')} of plain text{contents.remark(left_out=False)}"
-
-
-def holds_records(job: Job, contents: Contents, data: Sequence[str], command: Callable[[Sequence[str]], str]) -> bool:
-    """Whether the records among the `contents` are to be learned, and not the plain text.
-
-    Args:
-        data: as the user has typed it.
-        command: the user's command with other data.
-
-    Raises:
-        UserError: either may be meant.
-    """
-    if contents.tables and (not contents.has_much_text or job.data.fields is not None):
-        return True
-    usable = [file for file in opened(contents.tables, job) if _has_samples(file)]
-    if not usable:
-        return False
-    problem = f"it has records, such as {usable[0].name}, and plain text, such as {shown(contents.texts[0])}"
-    readings = {
-        "learn the records": command(patterns_for(data, contents.tables)),
-        "learn the text": command(patterns_for(data, contents.texts)),
-    }
-    raise ambiguous(problem, readings)
+    are_records = contents.holds_records(job, invocation.data, invocation.with_data)
+    if corpus_choices.is_corpus(job, contents, are_records=are_records):
+        return corpus_choices.shard_choices(job, invocation.with_data)
+    remark = contents.remark(left_out=False)
+    if are_records:
+        return {"data.source": ("records", f"{plural(len(contents.tables), 'file')} of records{remark}")}
+    return {"data.source": ("files", f"{plural(contents.text_count, 'file')} of plain text{remark}")}
 
 
 def reads_images(job: Job) -> bool:
@@ -180,17 +137,6 @@ def reads_images(job: Job) -> bool:
 
 def _has_image_processor(job: Job) -> bool:
     return (published.model_folder(job) / "preprocessor_config.json").is_file()
-
-
-def _has_samples(file: SampledFile) -> bool:
-    """Whether the file is a dataset, as opposed to the settings of a program."""
-    if fields.has_labels(file.records, None, encoder=True) or fields.has_preferences(file.records, None):
-        return True
-    try:
-        forms = Forms(file.records, file.name)
-        return len(file.records) > 1 and any(map(forms.fitting, file.records))
-    except UserError:
-        return False
 
 
 def _check_image_folders(job: Job, invocation: Invocation) -> None:
@@ -248,17 +194,7 @@ def _listed(names: Sequence[str]) -> str:
 
 def _record_files(job: Job) -> list[SampledFile]:
     paths = find_splits(job.data.files, job.data.validation, job.base, held_out=0.0).train
-    return opened([path for path in paths if formats.reader(path) and not formats.is_metadata(path)], job)
-
-
-def opened(paths: Sequence[Path], job: Job) -> list[SampledFile]:
-    """Those of the first few unlike files that have records."""
-    unlike = dict[str, Path]()
-    for path in paths:
-        unlike.setdefault(re.sub(r"\d+", "", path.name), path)
-    compared = [*unlike.values()][:COMPARED_FILES]
-    files = [SampledFile(path, fields.first_records_in([path], job.data.encoding)) for path in compared]
-    return [file for file in files if file.records]
+    return opened(paths, job)
 
 
 def _task(job: Job, invocation: Invocation, saved: str, files: Sequence[SampledFile]) -> str:
@@ -328,7 +264,7 @@ def _form(job: Job, invocation: Invocation, task: str, file: SampledFile) -> lis
         return None
     form = [*fitting[0]]
     unused = [name for name in file.filled if name not in form]
-    answers = [name for name in unused if plain(name) in (*ANSWERS, *_OTHER_ANSWERS)]
+    answers = [name for name in unused if plain(name) in (*ANSWERS, *OTHER_ANSWERS)]
     if len(form) > 1:
         if answers:
             raise _several_forms(invocation, file, [form, *((*form[:-1], answer) for answer in answers)])

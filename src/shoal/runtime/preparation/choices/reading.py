@@ -34,12 +34,12 @@ _KEPT_ON_RESUME = ("data.source", "data.fields", "data.labels", "data.sequence",
 
 
 def choose_files(draft: Draft, job: Job, stored_jobs: Sequence[Job]) -> dict[str, Sequence[str]]:
-    """Put the copies of datasets in the place of their names, and return the names of their classes by field."""
+    """Replace the names of datasets with their copies or commits, and return the names of their classes by field."""
     classes = dict[str, Sequence[str]]()
-    for key, local in data_names.localised(job, stored_jobs).items():
+    for key, local in data_names.localised(job, stored_jobs, source=draft.source.value(("data", "source"))).items():
         draft.source = with_value(draft.source, key, local.paths)
-        if local.datasets:
-            draft.reasons[key] = f"from the Hub: {' '.join(str(copy.dataset) for copy in local.datasets)}"
+        if local.reason:
+            draft.reasons[key] = local.reason
         for copy in local.datasets:
             classes = {**copy.classes, **classes}
             if copy.dataset.fields:  # they have selected the images of the copy, which has no fields

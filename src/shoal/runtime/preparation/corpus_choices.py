@@ -1,0 +1,207 @@
+"""Decides whether data is a sharded corpus of raw text or ready tokens, and which fields of its records are read."""
+
+from __future__ import annotations
+
+import glob
+import re
+import warnings
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from shoal.core.tasks import saved_task, suggested_task
+from shoal.data import record_texts, token_arrays
+from shoal.data.content import MARKS, plain
+from shoal.data.hub_datasets import copies, names
+from shoal.data.record_texts import Records
+from shoal.data.records import Forms
+from shoal.data.records.names import ANSWERS
+from shoal.data.splits import find_files, find_splits, split_of
+from shoal.data.tasks.fields import LABELS
+from shoal.data.tokenizer import RENDERING
+from shoal.errors import Notice, UserError
+from shoal.job import Job, published
+from shoal.job.model import NEXT_TOKEN
+from shoal.runtime.preparation.data_contents import Choices, Command, Contents, opened, shown
+from shoal.utils.text import plural
+
+SHARDS = "shards"
+LARGE_BYTES = 32 * 10**6
+"""`finetune` reads texts in records as shards from this size on. Fewer stay apart from each other within a window."""
+OTHER_ANSWERS = ("summary", "translation", "reply")
+
+
+class Sample(NamedTuple):
+    """The first records of a file or of a dataset."""
+
+    name: str
+    records: Records
+
+
+def takes_shards(job: Job) -> bool:
+    """Whether a fine-tuning job can train on a sharded corpus, if its data is one."""
+    is_causal = job.model.task in ("auto", "causal-lm") and saved_task(published.configuration(job)) == "causal-lm"
+    is_plain = job.model.loss == NEXT_TOKEN and not job.grpo.rewards and job.data.rendering == RENDERING
+    return is_causal and is_plain and not job.data.private
+
+
+def is_corpus(job: Job, contents: Contents, *, are_records: bool) -> bool:
+    """Whether a fine-tuning job reads its local files as shards: plain text, ready tokens, or many texts in records.
+
+    Raises:
+        UserError: they are ready tokens, which this job cannot take.
+    """
+    samples = samples_of(job, with_files=are_records)
+    is_tokenised = are_arrays(job, contents.paths) or any(has_ids(job, sample) for sample in samples)
+    if not takes_shards(job):
+        if is_tokenised:
+            problem = "these are ready tokens, which only a text generator learns, without rewards or private data"
+            raise UserError(problem, key="DATA", hint="name the text from which they were made")
+        return False
+    if is_tokenised or not are_records:
+        return is_tokenised
+    return contents.table_bytes >= LARGE_BYTES and bool(samples) and all(is_raw_text(job, each) for each in samples)
+
+
+def is_raw_text(job: Job, sample: Sample) -> bool:
+    """Whether the records are ready ids, or texts without an answer, a label or a mark."""
+    given = job.data.fields
+    if has_ids(job, sample):
+        return True
+    if job.data.template is not None or job.data.system is not None or len(given or ()) > 1:
+        return False
+    meaningful = {*ANSWERS, *OTHER_ANSWERS, *LABELS, *MARKS}
+    if any(plain(key) in (MARKS if given else meaningful) for record in sample.records for key in record):
+        return False
+    with suppress(UserError, ValueError):
+        forms = Forms(sample.records, sample.name, given)
+        readings = [reading for reading in map(forms.read, sample.records) if reading.sample is not None]
+        fields = {field for reading in readings for field in reading.used}
+        is_text = len(fields) == 1 and all(isinstance(reading.sample, str) for reading in readings)
+        is_same = fields == {*record_texts.text_fields(sample.records, sample.name, given)}
+        return is_text and is_same and suggested_task("causal-lm", sample.records, given) == "causal-lm"
+    return False
+
+
+def has_ids(job: Job, sample: Sample) -> bool:
+    """Whether the fields that `job` reads in these records hold ready ids."""
+    fields = job.data.fields or record_texts.id_fields(sample.records)
+    return bool(fields) and record_texts.has_ids(sample.records, fields)
+
+
+def local_files(job: Job) -> list[str]:
+    """The entries of ``data.files`` that are not read on the Hub."""
+    return [name for name in job.data.files if names.pinned(name) is None]
+
+
+def samples_of(job: Job, *, with_files: bool) -> list[Sample]:
+    """Those of the job's datasets on the Hub, and if `with_files`, of its unlike training files that have records."""
+    listings = [copies.listing(name) for name in job.data.files if names.pinned(name) is not None]
+    samples = [Sample(listing.dataset.repository, listing.first_records) for listing in listings]
+    if with_files and (local := local_files(job)):
+        with warnings.catch_warnings(action="ignore", category=Notice):  # loading names the ignored folders
+            paths = find_splits(local, None, job.base, held_out=0.0, ignoring=True).train
+        samples += [Sample(file.name, file.records) for file in opened(paths, job)]
+    return samples
+
+
+def shard_choices(job: Job, command: Command) -> Choices:
+    """``data.source`` and ``data.fields`` for all of the job's data as one corpus.
+
+    Raises:
+        UserError: it has no text, or it is not clear which.
+    """
+    local = local_files(job)
+    contents = Contents.of(local) if local else None
+    if contents is None:
+        return _of_records(job, "read on the Hub, as the run needs it", with_files=False)
+    remark = contents.remark(left_out=True)
+    if are_arrays(job, contents.paths):
+        return {"data.source": (SHARDS, f"{plural(len(contents.paths), 'file')} of ready tokens")}
+    if contents.has_only_images:
+        hint = "name text; `shoal finetune` trains an image model on them"
+        raise UserError("these are images, and a language model reads text", key="DATA", hint=hint)
+    if contents.holds_records(job, local, command):
+        return _of_records(job, f"{plural(len(contents.tables), 'file')} of records{remark}", with_files=True)
+    return {"data.source": (SHARDS, f"{plural(contents.text_count, 'file')} of plain text{remark}")}
+
+
+def _of_records(job: Job, reason: str, *, with_files: bool) -> Choices:
+    choices: Choices = {"data.source": (SHARDS, reason)}
+    samples = samples_of(job, with_files=with_files)
+    found = {tuple(record_texts.text_fields(each.records, each.name, job.data.fields)): each for each in samples}
+    if len(found) > 1:
+        places = " and ".join(f"{sample.name} in {', '.join(fields)}" for fields, sample in [*found.items()][:2])
+        raise UserError(f"the text is in different fields: that of {places}", key="DATA", hint="name only one kind")
+    for fields, sample in found.items():
+        choices["data.fields"] = ([*fields], _purpose(fields, sample.records))
+    return choices
+
+
+def _purpose(fields: Sequence[str], records: Records) -> str:
+    if record_texts.has_ids(records, fields):
+        has_labels = any("labels" in record for record in records)
+        return "ready tokens" + '; all are learned, whatever "labels" says' * has_labels
+    if len(fields) == 1 and all(isinstance(record.get(fields[0]) or "", str) for record in records):
+        return "the text of each record"
+    return "each record is learned as one text; `shoal finetune` would learn only its answers"
+
+
+# ------------------------------------------------------------------------------------------------------ ready tokens
+
+
+def are_arrays(job: Job, paths: Sequence[Path]) -> bool:
+    """Whether these files of the job are all arrays of ready tokens."""
+    return job.data.encoding is None and all(map(token_arrays.is_token_array, paths))
+
+
+def has_ready_tokens(job: Job) -> bool:
+    """Whether the job's sharded corpus has token ids instead of text, so that it needs the tokenizer that made them."""
+    local = local_files(job)
+    if local and are_arrays(job, find_files(local, job.base, ignoring=True)):
+        return True
+    return any(has_ids(job, sample) for sample in samples_of(job, with_files=job.data.fields is not None))
+
+
+def divided_arrays(job: Job) -> Choices:
+    """``data.files`` and ``data.validation``, if the data is arrays of tokens with other files beside them."""
+    if job.data.encoding is not None or local_files(job) != job.data.files:
+        return {}
+    paths = find_files(job.data.files, job.base, key="DATA", ignoring=True)
+    arrays = [path for path in paths if token_arrays.is_token_array(path)]
+    train = [path for path in arrays if _split(path) == "train"]
+    if not train:
+        return {}
+    if (characters := train[0].with_name("meta.pkl")).is_file():
+        if any(path.suffix == ".txt" for path in paths):
+            return {}  # the text from which nanoGPT has made them
+        text = f"{shown(characters)} suggests that the ids are those of single characters; if so, name the text instead"
+        warnings.warn(text, Notice, stacklevel=2)
+    choices: Choices = {}
+    train = [path for path in arrays if _split(path) not in ("validation", "test")]
+    if train != paths:
+        choices["data.files"] = (_patterns(train), "the training split of the ready tokens")
+    beside = sorted(path for folder in {each.parent for each in arrays} for path in folder.iterdir())
+    prefixes = {_prefix(path) for path in train}
+    held = [path for path in beside if _split(path) == "validation" and (path in arrays or _prefix(path) in prefixes)]
+    held = [path for path in held if token_arrays.is_token_array(path)]
+    if held and job.data.validation is None and job.data.held_out:
+        choices["data.validation"] = (_patterns(held), "their validation split")
+    return choices
+
+
+def _split(path: Path) -> str | None:
+    return split_of(Path(path.name))
+
+
+def _prefix(path: Path) -> str:
+    """The name of an array's dataset: ``fineweb_`` for ``fineweb_train_000001.bin``."""
+    return re.split("train|val|dev", path.name, maxsplit=1, flags=re.IGNORECASE)[0]
+
+
+def _patterns(paths: Sequence[Path]) -> list[str]:
+    """A glob for the last number in their names if it matches exactly these files, and otherwise their names."""
+    typed = [shown(path) for path in paths]
+    pattern = re.sub(r"[0-9]+(?=[^0-9/\\]*$)", "*", glob.escape(typed[0]))
+    return [pattern] if len(typed) > 1 and sorted(glob.glob(pattern)) == sorted(typed) else typed
