@@ -70,6 +70,8 @@ def chat(
 ) -> None:
     """Stream the answers of a run's model, with prompts rendered as in training. A classifier prints its labels.
 
+    A model that was trained on raw text and has no chat template continues the prompt, up to an end of text.
+
     While a run in stages is active on this machine, its workers answer between two steps, and no machine holds more
     than its own layers. `shoal host --serve` keeps them up after the last step.
 
@@ -134,7 +136,10 @@ def _piped() -> str:
 
 
 def _converse(partner: Partner) -> None:
-    echo(f"Ctrl-C stops an answer, {RESET} forgets the history, Ctrl-D quits.", err=True)
+    if partner.continues:
+        echo("The model continues each text that you type. Ctrl-C stops it, Ctrl-D quits.", err=True)
+    else:
+        echo(f"Ctrl-C stops an answer, {RESET} forgets the history, Ctrl-D quits.", err=True)
     for line in _typed():
         if line.strip() == RESET:
             partner.reset()

@@ -48,6 +48,9 @@ class Settings:
 
 
 class Partner(ABC):
+    continues = False
+    """Whether a response is the continuation of its text."""
+
     @abstractmethod
     def respond(self, text: str) -> bool:
         """Print the response to `text`. False if Ctrl-C stopped it, after which it is not part of the history."""
@@ -90,7 +93,7 @@ class _Writer(Partner):
         self._prompting = prompting
         self._answerer = answerer
         self._settings = settings
-        self._continues = prompting.continues
+        self.continues = prompting.continues
         self.reset()
 
     def reset(self) -> None:
@@ -134,7 +137,7 @@ class _Writer(Partner):
             with closing(self._answerer([prompt])) as replies:
                 for last in self._tokens(replies):
                     assert last.token is not None
-                    screen.write(question["content"] if self._continues and not tokens else "")
+                    screen.write(question["content"] if self.continues and not tokens else "")
                     tokens.append(last.token)
                     screen.show(reader.add(last.token))
         finally:
@@ -145,7 +148,7 @@ class _Writer(Partner):
             fields = {"model": model, "step": last.step, "text": reply.answer, "ending": last.ending, "tokens": tokens}
             fields |= {"reasoning": reply.reasoning, "tool_calls": [asdict(call) for call in reply.tool_calls]}
             echo(json.dumps(fields | {"prompt_tokens": len(prompt.ids), "seconds": time.monotonic() - began}))
-        elif last.ending in _CUT_OFF and not self._continues:
+        elif last.ending in _CUT_OFF and not self.continues:
             self.note(_CUT_OFF[last.ending].format(f"{len(tokens):,}"))
         return reply
 

@@ -150,7 +150,8 @@ def prompting(job: Job, corpus: Corpus) -> Prompting:
     task = load_task(job)
     template = None
     if task.generates and not task.translates:
-        chats = job.data.template is not None or task.always_chats or has_prompts(corpus) or tokenizer.templates
+        knows_template = tokenizer.templates and not job.model.is_pretraining
+        chats = job.data.template is not None or task.always_chats or has_prompts(corpus) or knows_template
         template = load_template(job.data.template, tokenizer, job.base) if chats else None
     config = published.configuration(job)
     config |= config.get("text_config") or {}

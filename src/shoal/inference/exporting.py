@@ -71,7 +71,8 @@ def export_run(
         out: the folder to write (default: ``export`` or ``gguf`` in the run's folder).
         step: of the checkpoint (default: the best one; the newest if the run kept no best one).
         peer: the worker whose copy is exported (default: the mean).
-        layout: ``"plain"`` or ``"huggingface"`` (default: the latter for pretrained or adapted models).
+        layout: ``"plain"`` or ``"huggingface"`` (default: the latter for pretrained or adapted models, and after
+            ``shoal pretrain``).
         merge: merge the adapter into the base model (default: only a classifier's).
         gguf: write the whole model, with a GGUF file and an Ollama Modelfile.
         dtype: a name in `DTYPES`, for a whole Hugging Face model (default: as the pretrained one).
@@ -141,7 +142,10 @@ def _check_options(*, layout: str | None, merge: bool | None, gguf: bool, dtype:
 
 
 def _default_layout(job: Job) -> str:
-    return "plain" if job.model.pretrained is None and job.model.adapt.name == "none" else "huggingface"
+    model = job.model
+    return (
+        "huggingface" if model.pretrained is not None or model.is_pretraining or model.adapt.name != "none" else "plain"
+    )
 
 
 def _check_target(target: Path, *, layout: str, gguf: bool, force: bool) -> None:

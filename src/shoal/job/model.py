@@ -208,7 +208,12 @@ class Model(Table):
     @property
     def uses_transformers(self) -> bool:
         """Whether the model is known to come from transformers, which decides how it is planned and loaded."""
-        return self.pretrained is not None or self.kernels == "fused" or self.factory == _PRETRAINING
+        return self.pretrained is not None or self.kernels == "fused" or self.is_pretraining
+
+    @property
+    def is_pretraining(self) -> bool:
+        """Whether this is the model of ``shoal pretrain``."""
+        return self.factory == _PRETRAINING
 
     @field_validator("task", mode="before")
     @classmethod

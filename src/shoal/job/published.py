@@ -13,6 +13,8 @@ from shoal.utils import added_tokens, hub
 
 TEXT_SOURCES = ("stdlib", "files", "shards", "records", "tokens")
 """Values of ``data.source`` whose tokens are those of ``data.tokenizer``."""
+FROM_SCRATCH = "pretrained_with_shoal"
+"""The key in ``config.json`` that marks an export of ``shoal pretrain``."""
 
 
 def model_folder(job: Job, *, weights: bool = False) -> Path:

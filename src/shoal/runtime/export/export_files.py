@@ -21,6 +21,7 @@ from shoal.data import Corpus
 from shoal.data.tokenizer import has_tokenizer, save_bytes
 from shoal.errors import UserError
 from shoal.job import Job, published
+from shoal.job.published import FROM_SCRATCH
 from shoal.models import multimodal
 from shoal.utils import hub
 from shoal.utils.files import write_whole
@@ -132,7 +133,18 @@ def write_files(job: Job, corpus: Corpus, model: nn.Module, out: Path) -> None:
         settings = prompts.generation_settings(job) or inner.generation_config.to_diff_dict()
         settings.pop(FROM_MODEL_CONFIG, None)  # transformers would take the end token from config.json again
         ends = prompting.ends[0] if len(prompting.ends) == 1 else list(prompting.ends)
-        _edit(out / GENERATION, lambda _: settings | {"eos_token_id": ends})
+        settings["eos_token_id"] = ends
+        if job.model.is_pretraining and (out / CONFIG).is_file():
+            settings |= _describe_new_model(prompting, out)
+        _edit(out / GENERATION, lambda _: settings)
+
+
+def _describe_new_model(prompting: Prompting, out: Path) -> dict[str, Any]:
+    """Give a model that was trained from scratch its special tokens and context, and return settings to generate."""
+    tokens = {"bos_token_id": next(iter(prompting.tokenizer.begin), None), "eos_token_id": prompting.ends[0]}
+    _edit(out / CONFIG, lambda saved: saved | tokens | {FROM_SCRATCH: True})
+    _edit(out / TOKENIZER, lambda saved: saved | {"model_max_length": prompting.context})
+    return {"bos_token_id": tokens["bos_token_id"], "pad_token_id": prompting.ends[0]}
 
 
 def write_labels(corpus: Corpus, model: Any, out: Path) -> None:

@@ -74,6 +74,11 @@ class ModelCard:
         return "text-generation" if task.causal else None
 
     def _introduction(self) -> str:
+        if self.task.job.model.is_pretraining and not self.is_plain:
+            return (
+                "This is a base model that was pretrained from scratch with Shoal. It continues texts of up to"
+                f" {self.task.job.data.sequence:,} tokens, and follows no instructions. Load it with `transformers`."
+            )
         if self.task.job.model.pretrained is None:
             return "This model was trained with Shoal."
         base = "a model that is not on the Hub"
