@@ -12,6 +12,7 @@ from shoal.utils import compat
 
 if TYPE_CHECKING:
     from shoal.api import Run as Run
+    from shoal.api import evaluate as evaluate
     from shoal.api import finetune as finetune
     from shoal.api import join as join
     from shoal.api import open as open
@@ -29,7 +30,7 @@ plan that peers exchange changes its format or meaning. docs/formats.md lists th
 tests/released/wire pins the messages."""
 
 _LAZY = {"DecentralizedDataParallel": "shoal.dropin", "share": "shoal.api.sharing.share"} | dict.fromkeys(
-    ("Run", "finetune", "join", "open", "start"), "shoal.api"
+    ("Run", "evaluate", "finetune", "join", "open", "start"), "shoal.api"
 )
 
 

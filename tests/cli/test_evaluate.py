@@ -133,7 +133,8 @@ def test_what_cannot_be_scored_is_refused_in_one_line(shoal):
     assert "has held no data out" in refusal()
     assert "DATA: no file matches" in refusal("absent.jsonl")
     write_records(Path("texts.jsonl"), [{"text": "a cod swims"}])
-    assert "has no prompts with answers" in refusal("texts.jsonl")
+    assert "bits per byte" in succeeds(shoal, "evaluate", RUN, "texts.jsonl")
+    assert "only to text files" in refusal("data.jsonl", "--sequence", 8)
     write_records(Path("pictures.jsonl"), [{**QUESTIONS[0], "image": "a.png"}])
     assert re.search('record 1 has an image in "image".* add --text-only', refusal("pictures.jsonl"))
     assert len(evaluated(shoal, "pictures.jsonl", "--text-only", "--max-tokens", 1)[1]) == 1

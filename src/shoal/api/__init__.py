@@ -4,6 +4,7 @@ A run's launcher is a child process (`sessions`). The caller therefore needs no 
 loop, its signal handlers and its memory allocator.
 """
 
+from shoal.api.evaluating import evaluate as evaluate
 from shoal.api.run import Run as Run
 from shoal.api.starting import finetune as finetune
 from shoal.api.starting import join as join

@@ -91,16 +91,19 @@ class LoadedModel:
         return _predicted(predict, prompt)
 
     def evaluate(
-        self, paths: Sequence[str], *, limit: int | None, max_tokens: int | None, text_only: bool
+        self, paths: Sequence[str], *, limit: int | None, max_tokens: int | None, text_only: bool, sequence: int | None
     ) -> dict[str, Any]:
         from shoal.analysis.evaluation.runs import evaluate_run
 
-        _check_positive(limit=limit, max_tokens=max_tokens)
+        check_positive(limit=limit, max_tokens=max_tokens, sequence=sequence)
         source = self._current_source()
         with waiting("reading the data", silent=self._quiet) as tell:
-            result = evaluate_run(source, paths, tell, limit=limit, max_tokens=max_tokens, text_only=text_only)
+            result = evaluate_run(
+                source, paths, tell, limit=limit, max_tokens=max_tokens, text_only=text_only, sequence=sequence
+            )
         if not self._quiet:
-            echo("\n".join([*result.lines(), f"wrote {result.predictions}"]))
+            written = "" if result.predictions is None else f"wrote {result.predictions}"
+            echo("\n".join([*result.evaluation.lines(), written]).rstrip())
         return result.to_json()
 
     def _current_source(self) -> ModelSource:
@@ -120,7 +123,7 @@ class LoadedModel:
         from shoal.data.turns import USER, Turn
         from shoal.inference.answering import limited
 
-        _check_positive(max_tokens=max_tokens)
+        check_positive(max_tokens=max_tokens)
         if not isinstance(text, str) or not text.strip():
             raise UserError("must be a text that is not empty", key="prompt", value=text)
         if system and source.prompting.continues:
@@ -157,7 +160,7 @@ def _predicted(predict: Predictor, prompt: Any) -> str:
     return str(labels[0]["label"]) if labels else prediction.text
 
 
-def _check_positive(**counts: int | None) -> None:
+def check_positive(**counts: int | None) -> None:
     for name, count in counts.items():
         if count is not None and count < 1:
             raise UserError("must be at least 1", key=name, value=count)

@@ -25,6 +25,7 @@ class Results:
     loss_before: float | None
     loss: float | None
     accuracy: float | None
+    bits_per_byte: float | None
 
 
 def read_summary(folder: RunFolder) -> dict[str, Any] | None:
@@ -74,4 +75,5 @@ def results_of(history: list[Row], summary: Mapping[str, Any] | None) -> Results
         loss_before=loss_before,
         loss=used.get(f"{HELD_OUT}loss"),
         accuracy=used.get(f"{HELD_OUT}accuracy"),
+        bits_per_byte=used.get(f"{HELD_OUT}bits_per_byte"),
     )

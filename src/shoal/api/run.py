@@ -104,6 +104,11 @@ class Run:
         return self._evaluated_results().accuracy
 
     @property
+    def bits_per_byte(self) -> float | None:
+        """`loss` in bits per byte of text, which does not depend on the tokenizer; None unless the data is raw text."""
+        return self._evaluated_results().bits_per_byte
+
+    @property
     def invitation(self) -> str:
         """The text with which another machine joins. It waits until this machine's workers have started.
 
@@ -219,14 +224,16 @@ class Run:
         limit: int | None = None,
         max_tokens: int | None = None,
         text_only: bool = False,
+        sequence: int | None = None,
     ) -> dict[str, Any]:
         """Score the base model and the trained one, print the table, and return what ``shoal evaluate --json`` prints.
 
         Args:
-            data: in the form of the training data (default: what was held out).
-            limit: the most samples (default: 200; 2,000 to classify).
+            data: in the form of the training data, or raw text (default: what was held out).
+            limit: the most samples (default: 200; 2,000 to classify; about 1 MB of text).
             max_tokens: the longest answer (default: somewhat more than the data's longest).
             text_only: leave out the images, audio and video in `data`, instead of refusing it.
+            sequence: tokens per window of a text in `data` (default: as in training).
 
         Raises:
             UserError: the run has no checkpoint, or the data has nothing to score.
@@ -234,7 +241,9 @@ class Run:
         from shoal.integrations import in_memory
 
         paths = () if data is None else in_memory.paths_of(data, self.folder)
-        return self._loaded().evaluate(paths, limit=limit, max_tokens=max_tokens, text_only=text_only)
+        return self._loaded().evaluate(
+            paths, limit=limit, max_tokens=max_tokens, text_only=text_only, sequence=sequence
+        )
 
     def export(self, out: PathLike | None = None, *, merge: bool = False, **options: Any) -> Path:
         """Write the adapter or the model for ``from_pretrained``, by default into the run's folder; return the folder.
@@ -326,7 +335,10 @@ class Run:
         held_out = self._loaded().held_out()
         self._has_tried_evaluating = True
         if held_out is not None and held_out.step == results.steps:  # otherwise another session has gone on
-            results = self._final_results = replace(results, loss=held_out.loss, accuracy=held_out.accuracy)
+            results = replace(
+                results, loss=held_out.loss, accuracy=held_out.accuracy, bits_per_byte=held_out.bits_per_byte
+            )
+            self._final_results = results
         return results
 
     def _loaded(self) -> loaded_model.LoadedModel:

@@ -15,6 +15,7 @@ from torch import nn
 
 from shoal.core import loading, prompts
 from shoal.core.constraints import Constraints
+from shoal.core.inputs import Outline, OutlinedCorpus
 from shoal.core.state.checkpoint import Found
 from shoal.core.tasks import load_task
 from shoal.core.world import Peer
@@ -22,6 +23,7 @@ from shoal.errors import Notice, ShoalError, UserError
 from shoal.inference.answer_weights import Use, Weights, choose_placement
 from shoal.job import Job, published
 from shoal.models.batching import Batching, Draft, next_tokens
+from shoal.models.compact import compact
 from shoal.models.decoding import Decoder, Prompt, answering
 from shoal.runtime.export import export
 from shoal.runtime.loop.chat_session import Reply, missing_base
@@ -42,6 +44,7 @@ class LocalModel(Answerer):
     """A checkpoint's model in this process, on the GPU if that is possible.
 
     Args:
+        checkpoint: None for the pretrained model that the job names.
         peer: as for `shoal.runtime.export.export.export`.
 
     Raises:
@@ -49,15 +52,17 @@ class LocalModel(Answerer):
         UserError: the checkpoint cannot be used.
     """
 
-    def __init__(self, job: Job, checkpoint: Found, peer: Peer | None = None, use: Use = Use.CHAT) -> None:
+    def __init__(self, job: Job, checkpoint: Found | None, peer: Peer | None = None, use: Use = Use.CHAT) -> None:
         job = published.pinned(job, weights=True)
-        peers = export.peers_of(job, checkpoint, peer)
-        self._build: Callable[[Job], nn.Module] = lambda job: export.trained(job, checkpoint, peers).model
+        self._build: Callable[[Job], nn.Module] = _as_published
+        if checkpoint is not None:
+            peers = export.peers_of(job, checkpoint, peer)
+            self._build = lambda job: export.trained(job, checkpoint, peers).model
         self.placement, model = choose_placement(job, self._build, use)
         if self.placement.notice:
             warnings.warn(self.placement.notice, Notice, stacklevel=2)
         self.use = use
-        self.step = checkpoint.step
+        self.step = 0 if checkpoint is None else checkpoint.step
         self.device = self.placement.device
         self._job = self.placement.job
         self._in_float16 = self.placement.in_float16
@@ -220,6 +225,16 @@ class LocalModel(Answerer):
         )
         with answering(model, first), self.computing(model):
             return next_tokens(batch, create, self._constraints.of)
+
+
+def _as_published(job: Job) -> nn.Module:
+    """The job's pretrained model, unread. It keeps 16-bit weights unless ``model.adapt.frozen`` widens them."""
+    outline = Outline(vocab=prompts.tokenizer_of(job).vocab, labels=None, pad=None, largest_token=0, has_prompts=False)
+    model = loading.skeleton(job, corpus=OutlinedCorpus(outline)).model
+    if job.model.adapt.name != "none" or job.model.adapt.frozen != "published":
+        return model
+    placeholders.narrow(model.requires_grad_(False))
+    return compact(model, "published")
 
 
 def _is_frozen_base(parameter: nn.Parameter) -> bool:

@@ -9,10 +9,18 @@ from typing import TYPE_CHECKING
 
 from shoal.errors import UserError
 from shoal.launcher.startup import fork_server
+from shoal.utils import hub
 from shoal.utils.waiting import starting
 
 if TYPE_CHECKING:
     from shoal.inference.answering import ModelSource
+
+
+def is_model(name: str) -> bool:
+    """Whether `name` is a model or an adapter, in a folder or on the Hub, and not a run."""
+    if any((Path(name).expanduser() / file).is_file() for file in ("config.json", hub.ADAPTER_CONFIG)):
+        return True
+    return hub.is_name(name, Path.cwd()) and not Path(name).parent.is_dir() and not name.startswith("runs/")
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from shoal.analysis.evaluation.metrics import Score
 from shoal.analysis.evaluation.overlap import count_overlap, overlap_notes
 from shoal.analysis.evaluation.references import Reference, calls_of, references_of
 from shoal.analysis.evaluation.results import BASE, TRAINED, Evaluation, Prediction, examples_of
-from shoal.analysis.evaluation.samples import Samples, run_corpus, shuffled
+from shoal.analysis.evaluation.samples import NoAnswersError, Samples, run_corpus, shuffled
 from shoal.core.prompts import Prompting
 from shoal.core.tasks import load_task
 from shoal.data.accounting import escaped
@@ -76,7 +76,7 @@ def evaluate(
         )
     prompts = [ids for ids, _ in questions.values()]
     limits = [max_tokens] if max_tokens else _default_limits(job, prompting, questions)
-    models = _models(job, answerer, notes)
+    models = models_of(job, answerer, notes)
     order = reversed(models)  # the trained model is loaded, and the base model may have to replace it
     answers = {model: _answers_within(limits, answerer, prompting, prompts, model, tell) for model in order}
     answers = {model: answers[model] for model in models}
@@ -122,8 +122,8 @@ def _questions(job: Job, samples: Samples, limit: int) -> tuple[dict[int, Questi
     numbered = ((index, every[index]) for index in shuffled(len(every)))
     chosen = sorted(islice(((index, each) for index, each in numbered if each is not None and each[0]), limit))
     if not chosen:
-        hint = "name records that have them; for plain text, the run's summary has the held-out loss"
-        raise UserError(f"the {samples.name} data has no prompts with answers", key="DATA", hint=hint)
+        hint = "name records that have them"
+        raise NoAnswersError(f"the {samples.name} data has no prompts with answers", key="DATA", hint=hint)
     return dict(chosen), len(every) if len(chosen) == limit else len(chosen)
 
 
@@ -141,8 +141,8 @@ def _fitting(questions: Mapping[int, Question], context: int, notes: list[str]) 
     return fitting
 
 
-def _models(job: Job, answerer: Answerer, notes: list[str]) -> list[str]:
-    """`BASE` is the model with which the run has started."""
+def models_of(job: Job, answerer: Answerer, notes: list[str]) -> list[str]:
+    """The names of the models that are scored. `BASE` is the model with which the run has started."""
     if not (job.model.pretrained or job.model.weights):
         return [TRAINED]
     if not isinstance(answerer, LocalModel) and (problem := missing_base(job)):

@@ -6,7 +6,9 @@ from dataclasses import dataclass
 
 from shoal.analysis.evaluation.samples import run_corpus
 from shoal.core.assembly import LoadedJob
+from shoal.core.raw_text import held_out_targets_per_byte
 from shoal.core.tasks import load_task
+from shoal.data.text_bytes import bits
 from shoal.inference.answer_weights import Use
 from shoal.inference.answering import ModelSource
 from shoal.models.losses import class_logits
@@ -15,11 +17,12 @@ from shoal.runtime.step.compute import fetch
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeldOut:
-    """Only a classifier has an `accuracy`."""
+    """Only a classifier has an `accuracy`, and only raw text has `bits_per_byte`."""
 
     step: int
     loss: float
     accuracy: float | None
+    bits_per_byte: float | None
 
 
 def held_out_of(source: ModelSource) -> HeldOut | None:
@@ -50,4 +53,8 @@ def held_out_of(source: ModelSource) -> HeldOut | None:
         total += float(loss)
         weight += float(targets)
     accuracy = right / count if task.classifies else None
-    return HeldOut(step=local.step, loss=total / weight, accuracy=accuracy) if weight else None
+    if not weight:
+        return None
+    per_byte = held_out_targets_per_byte(job, corpus)
+    bits_per_byte = None if per_byte is None else bits(total / weight) * per_byte
+    return HeldOut(step=local.step, loss=total / weight, accuracy=accuracy, bits_per_byte=bits_per_byte)

@@ -1,4 +1,4 @@
-"""Metrics of answers and of predicted classes, with 95 % confidence intervals."""
+"""Metrics of answers, predicted classes and texts, with 95 % confidence intervals."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 REWARD = "reward"
-"""Begins the names of the metrics that are no shares."""
+"""Begins the names of the rewards, which are no shares."""
+LOSS = "loss"
+BITS_PER_BYTE = "bits per byte"
 CONFIDENCE = 0.95
 RESAMPLES = 1000
 _Z = NormalDist().inv_cdf((1 + CONFIDENCE) / 2)
@@ -41,6 +43,15 @@ def mean_score(values: Sequence[float]) -> Score:
         return _wilson(mean, count)
     radius = _Z * stdev(values) / math.sqrt(count) if count > 1 else 0.0
     return Score(value=mean, low=mean - radius, high=mean + radius, count=count)
+
+
+def ratio_score(numerators: NDArray[np.float64], denominators: NDArray[np.float64]) -> Score:
+    """The ratio of two sums over samples, with the normal interval of the delta method."""
+    count = len(numerators)
+    ratio = float(numerators.sum() / denominators.sum())
+    residuals = numerators - ratio * denominators
+    radius = _Z * float(residuals.std(ddof=1) / denominators.mean()) / math.sqrt(count) if count > 1 else 0.0
+    return Score(value=ratio, low=max(0.0, ratio - radius), high=ratio + radius, count=count)
 
 
 def _wilson(share: float, count: int) -> Score:

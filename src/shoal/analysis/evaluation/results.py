@@ -2,7 +2,7 @@
 
 evaluations/NAME/       "held-out", or the name of other data
   scores.json           an `Evaluation`
-  predictions.jsonl     one `Prediction` per line
+  predictions.jsonl     one `Prediction` per line, unless the data is raw text
 """
 
 from __future__ import annotations
@@ -11,18 +11,21 @@ import json
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from pydantic import BaseModel, ConfigDict
 
-from shoal.analysis.evaluation.metrics import CONFIDENCE, REWARD, Score
+from shoal.analysis.evaluation.metrics import BITS_PER_BYTE, CONFIDENCE, LOSS, REWARD, Score
 from shoal.data.accounting import escaped
 from shoal.runtime.worker import RunFolder
 from shoal.utils.files import write_whole
-from shoal.utils.text import Bar, Table, plural
+from shoal.utils.text import Bar, Table, plural, size
 
 HELD_OUT = "held-out"
 BASE = "base"
 TRAINED = "trained"
+MODEL = "model"
+"""The name of a model that has no run."""
 SCORES = "scores.json"
 PREDICTIONS = "predictions.jsonl"
 EXAMPLES = 6
@@ -46,8 +49,10 @@ class Evaluation(BaseModel):
 
     Args:
         data: `HELD_OUT`, or what the user has named.
+        step: None for a model that has no run.
         samples: how many of the `available` ones were evaluated.
         overlap: how many of those have an input that is in the training data, if that is known.
+        tokens, bytes: of raw text that was scored, whose samples are windows.
         scores: by model and metric.
         confusion: of a trained classifier; see `shoal.analysis.evaluation.metrics.confusion`.
     """
@@ -55,24 +60,39 @@ class Evaluation(BaseModel):
     model_config = ConfigDict(frozen=True)
     format: int = 1
     data: str
-    step: int
+    step: int | None
     samples: int
     available: int
     overlap: int | None = None
+    tokens: int | None = None
+    bytes: int | None = None
     scores: dict[str, dict[str, Score]]
     confusion: dict[str, dict[str, int]] = {}
     notes: list[str] = []
     examples: list[Prediction] = []
 
     def title(self) -> str:
-        part = f"{self.samples:,} of " * (self.samples < self.available) + plural(self.available, "sample")
+        unit = "sample" if self.tokens is None else "window"
+        part = f"{self.samples:,} of " * (self.samples < self.available) + plural(self.available, unit)
         source = "held out" if self.data == HELD_OUT else f"of {escaped(self.data)}"
-        return f"step {self.step:,}, on {part} {source}"
+        step = "" if self.step is None else f"step {self.step:,}, "
+        amount = "" if self.tokens is None else f": {size(self.bytes or 0)} in {plural(self.tokens, 'token')}"
+        return f"{step}on {part} {source}{amount}"
+
+    def lines(self) -> list[str]:
+        lines = [self.title(), "", *self.score_table().lines()]
+        if (matrix := self.confusion_table()) is not None:
+            lines += ["", *matrix.lines()]
+        return [*lines, "", *self.notes]
+
+    def to_json(self) -> dict[str, Any]:
+        unused = {"tokens", "bytes"} if self.tokens is None else {"overlap", "confusion"}
+        return self.model_dump(exclude={"format", "examples", *unused})
 
     def score_table(self) -> Table:
         head = ["", *(f"{model} ({100 * CONFIDENCE:.0f} % interval)" for model in self.scores)]
         rows = []
-        for metric, score in self.scores[TRAINED].items():
+        for metric, score in self.scores[MODEL if self.step is None else TRAINED].items():
             name = metric if score.count == self.samples else f"{metric} (of {score.count:,})"
             rows.append([name, *(_cell(metric, scores.get(metric)) for scores in self.scores.values())])
         return Table(head, rows)
@@ -93,6 +113,8 @@ class Evaluation(BaseModel):
 def _cell(metric: str, score: Score | None) -> str:
     if score is None:
         return ""
+    if metric in (LOSS, BITS_PER_BYTE):
+        return f"{score.value:.4f}" + f" ({score.low:.3f} to {score.high:.3f})" * (score.count > 1)
     if metric.startswith(REWARD):
         return f"{score.value:6.3f} ({score.low:.3f} to {score.high:.3f})"
     return Bar(f"{score.value:6.1%} ({100 * score.low:.1f} to {100 * score.high:.1f})", score.value)
@@ -120,7 +142,8 @@ def _shortened(prediction: Prediction) -> Prediction:
 
 def write(folder: Path, evaluation: Evaluation, predictions: Sequence[Prediction]) -> None:
     lines = (json.dumps(prediction.model_dump(exclude_none=True), ensure_ascii=False) for prediction in predictions)
-    write_whole(folder / PREDICTIONS, "".join(f"{line}\n" for line in lines).encode(errors="replace"))
+    if predictions:
+        write_whole(folder / PREDICTIONS, "".join(f"{line}\n" for line in lines).encode(errors="replace"))
     write_whole(folder / SCORES, json.dumps(evaluation.model_dump(), indent=1) + "\n")
 
 

@@ -18,7 +18,8 @@ class Commands:
         options: of an elastic run, this machine's options for ``shoal join``.
         peer: the worker to name in chat and export, where the workers hold different models.
         can_chat: the model is pretrained and takes prompts.
-        can_evaluate: `shoal evaluate` has held-out questions or labels.
+        can_evaluate: `shoal evaluate` has held-out questions, labels or raw text.
+        is_new_model: ``shoal pretrain`` has made the model, which is meant to be used like a pretrained one.
         may_train_longer: the held-out loss has not stopped falling.
         can_replay: `shoal replay` accepts the run as it has just ended.
         is_host: this machine has begun the elastic run.
@@ -30,6 +31,7 @@ class Commands:
     peer: str | None = None
     can_chat: bool = True
     can_evaluate: bool = False
+    is_new_model: bool = False
     may_train_longer: bool = True
     can_replay: bool = True
     is_host: bool = False
@@ -49,7 +51,7 @@ def after_fixed_run(
     if not steps:
         return replay
     longer = _longer(commands, steps)
-    if not pretrained:
+    if not (pretrained or commands.is_new_model):
         return *longer, *replay
     if not commands.can_chat:
         return export(commands, folder, checkpoint), *longer

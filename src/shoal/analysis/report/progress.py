@@ -70,6 +70,7 @@ class Progress:
     """The task's own, from the latest reports."""
     held_out: float | None = None
     held_out_compressed: float | None = None
+    held_out_bits_per_byte: float | None = None
     held_out_step: int | None = None
     held_out_members: Results = field(default_factory=dict)
     baselines: Mapping[str, float] = field(default_factory=dict)
@@ -155,6 +156,7 @@ class Progress:
             case "eval":
                 self.held_out, self.held_out_step = fields["loss"], fields["step"]
                 self.held_out_compressed = fields.get("compressed_loss")
+                self.held_out_bits_per_byte = fields.get("bits_per_byte")
                 self.speed_up.add_evaluation(fields["step"])
                 if fields.get("members", {}).keys() != self.held_out_members.keys():
                     self.held_out_before = None  # it was measured on other data
@@ -474,7 +476,7 @@ def _line(report: Report, p: Progress) -> str:
         case "refused" if p.refused.get(fields["source"]) != fields["by"]:
             return ""
         case "compression" | "drifting" | "untrained" | "note" | "unsaved" | "refused":
-            return f"step {fields['step']}/{p.steps}  {fields['text']}"
+            return f"step {fields['step']}/{p.steps}  {fields['text']}" if p.steps else fields["text"]
         case "waiting":
             return fields["text"]
         case "serving":

@@ -48,6 +48,7 @@ class Summary:
         again: samples that were lost with a failed worker and drawn again.
         twice: samples that both sides of a network partition trained on.
         held_out_before, sample_before: from a pretrained model, before the first step. Samples begin with `prompt`.
+        held_out_bits_per_byte, bits_per_byte_before: the held-out losses of raw text, per byte of their targets.
         held_out_compressed_loss: with activations that pass through the lossy codecs, as in training.
         privacy: with differential privacy, the fields of the last report on the budget.
         held_out_members: with private data, each member's result on its own held-out data.
@@ -116,6 +117,8 @@ class Summary:
     ended_by: str = ""
     end_command: str = ""
     left_out: bool = False
+    held_out_bits_per_byte: float | None = None
+    bits_per_byte_before: float | None = None
 
     def write(self, folder: RunFolder) -> None:
         """Write ``summary.json`` atomically."""
@@ -163,7 +166,8 @@ class Summary:
         if self.held_out_before is not None and self.step:
             after = "" if self.held_out_loss is None else f", {self.held_out_loss:.4f} after"
             texts.append(f"held-out {self.held_out_before:.4f} before training{after}")
-        rows = [("" if n else "loss", text) for n, text in enumerate(filter(None, [*texts, self.verdict]))]
+        texts += [self.verdict, self._bits_per_byte()]
+        rows = [("" if n else "loss", text) for n, text in enumerate(filter(None, texts))]
         if task.objective:
             rows = self._task_metrics()
         shares = [("held-out", self.held_out_accuracy), ("training", self.train_accuracy)]
@@ -185,6 +189,12 @@ class Summary:
             if "member_epsilon" in self.privacy:
                 rows.append(("", f"ε {self.privacy['member_epsilon']:.3g} towards a member, which knows its own noise"))
         return rows
+
+    def _bits_per_byte(self) -> str:
+        if self.held_out_bits_per_byte is None:
+            return ""
+        before = "" if self.bits_per_byte_before is None else f", {self.bits_per_byte_before:.4f} before training"
+        return f"held-out {self.held_out_bits_per_byte:.4f} bits per byte{before if self.step else ''}"
 
     def _task_metrics(self) -> list[tuple[str, str]]:
         return [
@@ -352,6 +362,8 @@ def summarize(
         train_loss=train_loss,
         held_out_loss=None if only_baseline else held_out,
         held_out_compressed_loss=progress.held_out_compressed,
+        held_out_bits_per_byte=None if only_baseline else progress.held_out_bits_per_byte,
+        bits_per_byte_before=metrics.fields["eval"].get(0, {}).get("bits_per_byte"),
         baselines=dict(progress.baselines),
         verdict=verdict(train_loss if held_out is None else held_out, progress.baselines) if compared else "",
         tokens_per_s=steps_per_s * progress.tokens_per_step or None,

@@ -175,13 +175,16 @@ class Recorder:
         start = self._session.command
         if status and self._session.steps:
             start += f" --steps {self._session.steps}"
-        can_chat = job.data.source in (*published.TEXT_SOURCES, "images") and job.model.pretrained is not None
+        is_usable = job.model.pretrained is not None or job.model.is_pretraining
+        can_chat = job.data.source in (*published.TEXT_SOURCES, "images") and is_usable
+        has_raw_text = is_usable and self._progress.held_out_bits_per_byte is not None
         return Commands(
             start=start,
             options=self._session.options,
             peer=_own_model(self._prepared),
             can_chat=can_chat,
-            can_evaluate=self._progress.held_out is not None and _has_answers(job),
+            can_evaluate=has_raw_text or (self._progress.held_out is not None and _has_answers(job)),
+            is_new_model=job.model.is_pretraining,
             can_replay=_can_replay(self._prepared, logs),
             is_host=self._prepared.open and NetworkFolder(self._prepared.folder.root).is_host,
             expelled=any(expelled_text("") in each.text for each in failures),

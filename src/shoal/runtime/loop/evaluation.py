@@ -8,15 +8,17 @@ epoch's members divide the remaining batches.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from torch import Tensor, nn
 
 from shoal.core.decisions import decide_at_leader
 from shoal.core.link_codecs import lossy_activation_codecs
+from shoal.core.raw_text import held_out_targets_per_byte
 from shoal.core.state import Block, best
 from shoal.core.world import Tag, Work
+from shoal.data.text_bytes import bits
 from shoal.job import Job
 from shoal.mixing.capabilities import rounds_of
 from shoal.runtime.loop.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
@@ -115,6 +117,8 @@ class Evaluator:
                 "drift": drift(distances, norms) if agrees else None,
                 "baselines": dict(loaded.corpus.baselines()),
             }
+            if weight and self._targets_per_byte is not None:
+                fields["bits_per_byte"] = bits(loss / weight) * self._targets_per_byte
             if compressed_sum is not None and weight:
                 fields["compressed_loss"] = compressed_sum / weight
             if private:
@@ -132,6 +136,11 @@ class Evaluator:
         if done and self._job.run.keep_best:
             with interlude(self._world, "evaluation"):
                 await self._agree_on_best(done)
+
+    @cached_property
+    def _targets_per_byte(self) -> float | None:
+        assert self.parts.loaded is not None
+        return held_out_targets_per_byte(self._job, self.parts.loaded.corpus)
 
     async def _agree_on_best(self, done: int) -> None:
         """Wait for the result of the evaluation, and take the leader's comparison with the earlier ones."""

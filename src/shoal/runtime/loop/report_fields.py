@@ -69,6 +69,7 @@ class EvalFields(TypedDict):
     consensus: float | None  # the workers' distance from their mean
     drift: float | None  # the same, as a share of the mean's norm
     baselines: Mapping[str, float]
+    bits_per_byte: NotRequired[float]  # of raw text
     compressed_loss: NotRequired[float]  # through the activations' codec
     members: NotRequired[Mapping[str, Mapping[str, float]]]  # with private data: member → loss, weight and metrics
 

@@ -16,6 +16,8 @@ def evaluation_section(evaluation: Evaluation) -> Element:
     parts += [note(f"{text[0].upper()}{text[1:]}.") for text in evaluation.notes if text]
     if (matrix := evaluation.confusion_table()) is not None:
         parts.append(table(matrix))
+    if not evaluation.examples:
+        return tag("div", *parts)
     columns = ["input", "reference", *evaluation.scores]
     rows = [[example.model_dump().get(column) or "" for column in columns] for example in evaluation.examples]
     return tag("div", *parts, tag("div", table(Table(columns, rows)), class_="answers"))
