@@ -314,6 +314,16 @@ def test_the_default_store_is_the_default_groups(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.system
+def test_a_marked_batch_is_compiled_once_for_all_sizes() -> None:
+    graphs = []
+    compiled = torch.compile(lambda x: x + 1, backend=lambda graph, _: graphs.append(graph) or graph, dynamic=False)
+    private.mark_dynamic_batch(first := torch.ones(4, 2))
+    compiled(first)
+    compiled(torch.ones(3, 2))
+    assert len(graphs) == 1
+
+
+@pytest.mark.system
 def test_a_failure_of_the_compiler_is_told_from_one_of_the_code() -> None:
     def broken(graph: object, inputs: object) -> None:
         raise ValueError("no compiler")

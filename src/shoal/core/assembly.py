@@ -40,6 +40,7 @@ class LoadedJob:
     Args:
         frozen: file name → digest of the base weights under an adapter.
         most_flops: a trial pass of more FLOPs raises `TooLarge`.
+        compiled: makes the context in which a training pass uses the model's compiled blocks, if it has any.
     """
 
     model: nn.Module
@@ -48,6 +49,7 @@ class LoadedJob:
     task: Task
     frozen: Mapping[str, str] = field(default_factory=dict)
     most_flops: float = math.inf
+    compiled: Callable[[], AbstractContextManager[object]] = nullcontext
 
 
 def has_placeholders(job: Job) -> bool:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cache, partial
+from importlib.util import find_spec
 
 import torch
 from torch import Tensor
@@ -17,6 +18,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from shoal.utils.devices import stores_attention_scores
 from shoal.utils.gpu import AUTOCAST, has_streams, is_gpu
+from shoal.utils.system import IS_WINDOWS
 
 SHAPE_STEP = 64
 NO_COMPILER = "TORCHDYNAMO_DISABLE"
@@ -94,6 +96,26 @@ def _varlen() -> Callable[..., Tensor] | None:
     kernel: Callable[..., Tensor] = varlen.varlen_attn  # type: ignore[assignment]
     is_recent = {"scale", "window_size", "enable_gqa"} <= {*inspect.signature(kernel).parameters}
     return partial(kernel, window_size=(-1, 0), enable_gqa=True) if is_recent else None
+
+
+def gains_from_compiling(device: torch.device) -> bool:
+    """Whether compiled blocks are expected to be clearly faster on `device` than Shoal's eager ones."""
+    return device.type == "cuda"
+
+
+def compiler_problem(device: torch.device) -> str:
+    """The reason why Inductor cannot make kernels for the GPU `device`; empty if none is known."""
+    if has_streams(device) and find_spec("triton") is None:
+        return "Triton is not installed" + (", and torch for Windows comes without it" if IS_WINDOWS else "")
+    if device.type == "cuda" and torch.version.hip is None and torch.cuda.get_device_capability(device)[0] < 7:
+        return "this card is too old for Triton"
+    return ""
+
+
+def suits_compiled_code(weight: Tensor) -> bool:
+    """Whether code that was compiled for another weight may read this one. A GPU's assumes that weights are aligned,
+    which a view into a bucket need not be."""
+    return not is_gpu(weight.device) or weight.data_ptr() % 16 == 0
 
 
 def rounded_rows(device: torch.device, count: int) -> int:

@@ -258,6 +258,11 @@ def import_compiler() -> None:
     importlib.import_module("torch._dynamo")
 
 
+def mark_dynamic_batch(tensor: Tensor) -> None:
+    """Ask ``torch.compile`` for code that takes other sizes in the first dimension of `tensor`, if it can."""
+    importlib.import_module("torch._dynamo").maybe_mark_dynamic(tensor, 0)
+
+
 def is_compiler_error(error: BaseException) -> bool:
     """Whether ``torch.compile`` itself has failed, rather than the compiled code."""
     return type(error).__module__.startswith(("torch._dynamo", "torch._inductor"))

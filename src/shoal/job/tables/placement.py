@@ -59,6 +59,12 @@ class Planning(StrategyTable):
         default=False,
         description="Activation checkpointing: recompute activations in the backward pass. Set it if memory runs out.",
     )
+    compile: Literal["never", "auto", "always"] = Field(
+        default="never",
+        description="Whether each worker compiles the model's repeated blocks, with `fuse_backend`, as it loads."
+        ' "auto" does so on a CUDA card, if the run is long enough to repay `fuse_time`. Blocks that cannot be'
+        " compiled, or whose results differ from the eager ones, run uncompiled after a notice.",
+    )
     fuse: list[str] | Literal["auto"] | None = Field(
         default=None,
         examples=[["blocks.*"]],
@@ -87,6 +93,12 @@ class Planning(StrategyTable):
         description="File of layer timings from `shoal plan --measure`, relative to the job's folder. Planning and"
         " simulation use it instead of estimates. Set it if steps take longer than predicted.",
     )
+
+    @model_validator(mode="after")
+    def _compiles_in_one_way(self) -> Planning:
+        if self.fuse and self.compile != "never":
+            raise WrongValueError("plan.compile already compiles the blocks", 'write compile = "never"', key="fuse")
+        return self
 
 
 class Keep(StrategyTable):

@@ -37,7 +37,7 @@ def install(module: Any) -> None:
 
 class _Fused(nn.Module):
     def forward(self: Any, x: Tensor) -> Tensor:
-        if torch.compiler.is_exporting() or not torch.is_grad_enabled() or is_observed(self.act_fn):
+        if torch.compiler.is_compiling() or not torch.is_grad_enabled() or is_observed(self.act_fn):
             return super().forward(x)
         gate, up = self.gate_proj(x), self.up_proj(x)
         product: Any = _Gated.apply(gate, up, self.shoal_activation)

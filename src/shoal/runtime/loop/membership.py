@@ -116,9 +116,9 @@ def agreed_stopping(
 
 
 async def preloaded(executor: Executor) -> ModelPart | None:
-    """Load a large model off the event loop: that takes minutes, and peers expect heartbeats."""
+    """Load a large model, and compile, off the event loop: that takes minutes, and peers expect heartbeats."""
     model = executor.job.model
-    if executor.world.numeric and (model.uses_transformers or model.weights):
+    if executor.world.numeric and (model.uses_transformers or model.weights or executor.job.plan.compile != "never"):
         return await executor.world.run(executor.load, Work("load", slow=True))
     return None
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -50,6 +50,7 @@ class ModuleStage(Stage):
         self._runner = eager.Runner(self._span)
         self._own = loaded.model
         self._loss = loaded.loss
+        self._compiled = loaded.compiled
         self.loss = "loss"
         self.weight = "weight"
         self.reads_batch = True
@@ -92,12 +93,12 @@ class ModuleStage(Stage):
     def _run(self, saved: SavedPass, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
         model = self._own
         by_block = self.segment.recompute and self._span.by_block
-        contexts: list[AbstractContextManager[object]] = [
+        with (
+            self._compiled(),
             own_statistics(model) if again else nullcontext(),
             self._recomputing(saved, inputs) if by_block else nullcontext(),
             nullcontext() if saved.deferred is None else Deferring(saved.deferred),
-        ]
-        with contexts[0], contexts[1], contexts[2]:
+        ):
             return self._loss_pass(saved.leaves, inputs, model)
 
     @contextmanager

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -25,6 +25,7 @@ from shoal.job import Job
 from shoal.job.changed_options import EARLIER, with_options
 from shoal.memory import unspill
 from shoal.mixing import Context, Groups, Mixing
+from shoal.runtime.step.compiling import compiled_blocks
 from shoal.runtime.step.graph_stage import partition_graph
 from shoal.runtime.step.handshake import Hello, engine
 from shoal.runtime.step.initial import LocalTensors
@@ -82,6 +83,7 @@ class Executor:
     Args:
         step_hooks: makes the hooks of a new trainer.
         transfer_world: makes the view of the world through which activations and gradients are sent.
+        note: shows the user a line; it may be called from a computation.
     """
 
     world: World
@@ -89,6 +91,7 @@ class Executor:
     plan: Plan
     step_hooks: Callable[[Trainer], Sequence[StepHook]]
     transfer_world: Callable[[World, Job, Plan], World]
+    note: Callable[[str], None] = field(default=lambda text: None, kw_only=True)
 
     def assemble(
         self, *, before: Parts | None = None, preloaded: ModelPart | None = None, clients: Sequence[Peer] = ()
@@ -199,7 +202,7 @@ class Executor:
             raise UserError("the plan is for other devices", value=list(self.plan.peers), hint="make a new plan")
 
     def _load(self) -> ModelPart:
-        """Build a skeleton, prune it, read the remaining weights, and group them into buckets."""
+        """Build a skeleton, prune it, read the remaining weights, group them into buckets, and compile."""
         job = self.job
         specs = self._specs()
         owners = self._owners(specs)
@@ -228,6 +231,8 @@ class Executor:
             home=offload.home,
             matrices=job.optimizer.matrices,
         )
+        if (compiled := compiled_blocks(self.world, job, self.plan, loaded, self.note)) is not None:
+            loaded = replace(loaded, compiled=compiled.applied)
         return ModelPart(offload, loaded, described, captured, blocks)
 
     def _reused(self, before: Parts) -> ModelPart:

@@ -284,7 +284,13 @@ class WholeStage(Stage):
     def _run(self, saved: SavedPass, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
         model = self._loaded.model
         layers = recomputing(model) if self.segment.recompute else self._compiled()
-        with layers, recording(model, self._factors), self._on_device("F"), self._offloading_activations(inputs.batch):
+        with (
+            self._loaded.compiled(),
+            layers,
+            recording(model, self._factors),
+            self._on_device("F"),
+            self._offloading_activations(inputs.batch),
+        ):
             total, weight = self._loaded.loss(model, tuple(inputs.batch))
         return {self.loss: total, self.weight: weight}
 

@@ -165,7 +165,12 @@ async def _take_part(world: World, job: Job, plan: Plan, run_options: RunOptions
     scoring = Scoring(world, job, lambda: history.code_owners) if job.grpo.rewards and world.numeric else None
     script = Script(job) if is_shared(job) else None
     executor = partial(
-        select_executor, monitor=monitor if world.open else None, float16=float16, scoring=scoring, script=script
+        select_executor,
+        monitor=monitor if world.open else None,
+        float16=float16,
+        scoring=scoring,
+        script=script,
+        note=lambda text: run_options.tell(Report(kind="note", fields={"step": history.done, "text": text})),
     )
     run_options = replace(run_options, executor=executor)
     if scoring is None:
@@ -222,6 +227,7 @@ def select_executor(
     float16: own_float16.Float16State | None = None,
     scoring: Scoring | None = None,
     script: Script | None = None,
+    note: Callable[[str], None] = lambda text: None,
 ) -> Executor:
     """The executor of `plan`, with the job's step hooks. `monitor`, `float16` and `script` are those of a member of an
     elastic run."""
@@ -245,7 +251,7 @@ def select_executor(
     else:
         executor_class = Executor
     step_hooks = partial(_step_hooks, monitor=monitor, scoring=scoring)
-    return executor_class(world, job, plan, step_hooks, with_transfer_order)
+    return executor_class(world, job, plan, step_hooks, with_transfer_order, note=note)
 
 
 def _step_hooks(trainer: Trainer, *, monitor: Monitor | None, scoring: Scoring | None) -> list[StepHook]:

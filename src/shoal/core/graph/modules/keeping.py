@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager
 from functools import partial
 from itertools import chain
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+
+from shoal.core.graph.modules.recomputing import can_wrap, wrapping
 
 _Packed = tuple[Tensor, torch.dtype]
 
@@ -23,7 +25,7 @@ class KeptActivations:
     """
 
     def __init__(self, blocks: Collection[nn.Module], *, rounded: bool = False) -> None:
-        self._blocks = [block for block in blocks if "forward" not in vars(block)]
+        self._blocks = [block for block in blocks if can_wrap(block)]
         self._rounded = rounded
         lasting = chain.from_iterable(chain(block.parameters(), block.buffers()) for block in self._blocks)
         self._lasting = {tensor.untyped_storage().data_ptr() for tensor in lasting}
@@ -38,16 +40,9 @@ class KeptActivations:
         """Without parameters and buffers."""
         return sum(self._storage_bytes.values())
 
-    @contextmanager
-    def recording(self) -> Iterator[None]:
+    def recording(self) -> AbstractContextManager[None]:
         """A context for the forward pass."""
-        for block in self._blocks:
-            block.forward = partial(self._forward, block.forward)
-        try:
-            yield
-        finally:
-            for block in self._blocks:
-                del block.forward
+        return wrapping(self._blocks, lambda block, forward: partial(self._forward, forward))
 
     def _forward(self, forward: Callable[..., Any], *args: Any, **named: Any) -> Any:
         hidden = args[0] if args and isinstance(args[0], Tensor) else None

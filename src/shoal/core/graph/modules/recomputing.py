@@ -7,7 +7,7 @@ Source: Chen, Xu, Zhang and Guestrin, "Training Deep Nets with Sublinear Memory 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
@@ -18,19 +18,38 @@ from torch.utils.checkpoint import checkpoint
 from shoal.core.graph.layers import repeated
 from shoal.utils.torch_private import own_buffers
 
+Forward = Callable[..., Any]
+
+
+class _Wrapper(partial[Any]):
+    """A forward pass that `wrapping` has set."""
+
+
+def can_wrap(module: nn.Module) -> bool:
+    """Whether the forward pass of `module` is its own, or one that `wrapping` has set. Other code's is left alone."""
+    return "forward" not in vars(module) or isinstance(module.forward, _Wrapper)
+
 
 @contextmanager
-def recomputing(model: nn.Module, kept: Collection[nn.Module] = ()) -> Iterator[None]:
-    """Checkpoint the repeated layers of `model`, except those that are `kept`, in a forward pass in this context."""
-    parts = [part for part in repeated(model) if "forward" not in vars(part)]  # skip layers that are already patched
-    parts = [part for part in parts if part not in kept]
-    for part in parts:
-        part.forward = partial(_checkpointed, part, part.forward)
+def wrapping(modules: Iterable[nn.Module], wrap: Callable[[nn.Module, Forward], Forward]) -> Iterator[None]:
+    """In this context ``wrap(module, forward)`` is the forward pass of each of `modules` for which `can_wrap` holds."""
+    before = {module: vars(module).get("forward") for module in modules if can_wrap(module)}
+    for module in before:
+        module.forward = _Wrapper(wrap(module, module.forward))
     try:
         yield
     finally:
-        for part in parts:
-            del part.forward
+        for module, forward in before.items():
+            if forward is None:
+                del module.forward
+            else:
+                module.forward = forward
+
+
+def recomputing(model: nn.Module, kept: Collection[nn.Module] = ()) -> AbstractContextManager[None]:
+    """Checkpoint the repeated layers of `model`, except those that are `kept`, in a forward pass in this context."""
+    parts = [part for part in repeated(model) if part not in kept]
+    return wrapping(parts, lambda part, forward: partial(_checkpointed, part, forward))
 
 
 def _checkpointed(part: nn.Module, forward: Callable[..., Any], *args: Any, **named: Any) -> Any:
