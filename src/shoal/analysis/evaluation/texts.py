@@ -6,6 +6,7 @@ that follow each other. Its first token is predicted from a beginning or an end 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -193,7 +194,8 @@ def evaluate(local: LocalModel, text: Text, tell: Tell, *, models: Sequence[str]
     scores = dict[str, dict[str, Score]]()
     tokens = nbytes = np.zeros(0)
     for name in reversed(models):  # the trained model is loaded, and the base model may have to replace it
-        activity = f"scoring the text with the {name} model" if name in (BASE, TRAINED) else "scoring the text"
+        scorer = f" by the {name} model" if name in (BASE, TRAINED) else ""
+        activity = f"{'windows' if text.count else 'kB'} scored{scorer}"
         nats, tokens, nbytes = _sums(local, local.initial if name == BASE else local.model, text, tell, activity).T
         if not nbytes.sum():
             raise UserError("it has no text to predict", key=DATA, value=text.name, hint="name a longer text")
@@ -215,14 +217,15 @@ def evaluate(local: LocalModel, text: Text, tell: Tell, *, models: Sequence[str]
 def _sums(local: LocalModel, model: nn.Module, text: Text, tell: Tell, activity: str) -> np.ndarray:
     """A row for each window: its loss in nats, its targets, and their bytes."""
     sums = [np.zeros((0, 3))]
-    done = 0
+    total = text.count or math.ceil(text.nbytes / 1000)
+    done = 0.0
     for batch in _batches(text.windows()):
-        tell(min(done, text.count or text.nbytes), text.count or text.nbytes, activity)
+        tell(min(int(done), total), total, activity)
         with local.computing(model):
             nats = _losses(model, tuple(rows.to(local.device) for rows in batch)).cpu()
         nbytes = target_bytes(text.tokenizer, batch)
         sums.append(np.stack([nats.double().numpy(), (batch[1] != IGNORE).sum(1).numpy(), nbytes], axis=1))
-        done += len(nbytes) if text.count else int(nbytes.sum())
+        done += len(nbytes) if text.count else nbytes.sum() / 1000
     return np.concatenate(sums)
 
 
