@@ -4,6 +4,8 @@ import gzip
 import json
 import random
 import shutil
+import threading
+from concurrent.futures import CancelledError, ThreadPoolExecutor
 
 import huggingface_hub
 import pyarrow
@@ -18,6 +20,7 @@ from shoal.data.shards import hub as hub_reader
 from shoal.data.shards import readers, surveying
 from shoal.data.shards.parts import Part, Reading
 from shoal.errors import Notice, UserError
+from shoal.utils import cancellation
 from shoal.utils import hub as hub_client
 
 pytestmark = pytest.mark.system
@@ -71,7 +74,7 @@ def test_run_downloads_its_first_block_and_a_member_reads_the_same_tokens(hub, t
     monkeypatch.setattr(listings, "SAMPLED_FOOTERS", 2)
     corpus = load(name, tmp_path, held_out=0.05)
     index = corpus.index
-    assert len({path for path, _ in hub.ranges}) < 30 and not [each for each in hub.requests if "00077" in each][1:]
+    assert len({path for path, _ in hub.ranges}) < 30 and hub.range_bytes < sum(map(len, files.values())) / 3
     assert len(index.blocks) > 100 and abs(index.tokens / sum(len(text) + 2 for text in texts(30_000)) - 1) < 0.05
 
     number = index.blocks[7].shards[0]
@@ -140,7 +143,7 @@ def test_only_some_files_of_a_huge_dataset_are_used(hub, monkeypatch):
 
 def test_read_survives_failures_a_rate_limit_and_broken_answers(hub, file, monkeypatch):
     waits = []
-    monkeypatch.setattr(remote_files.time, "sleep", waits.append)
+    monkeypatch.setattr(cancellation, "sleep", waits.append)
     hub.failures += [(503, {}), (429, {"RateLimit": '"resolvers";r=0;t=55'}), (429, {"Retry-After": "70"})]
     hub.range_limit = 100_000
     with pytest.warns(Notice, match="waiting for the Hub's rate limit"):
@@ -163,6 +166,26 @@ def test_lasting_failure_ends_with_one_line(hub, file, monkeypatch, status, head
     with pytest.raises(UserError, match=message) as raised:
         remote_records.first_rows(file)
     assert type(raised.value) is kind
+
+
+def test_wait_for_a_rate_limit_ends_when_the_read_is_cancelled(hub, file):
+    hub.failures.append((429, {"Retry-After": "10"}))
+    cancelled = threading.Event()
+    with ThreadPoolExecutor(1, initializer=cancellation.watch, initargs=(cancelled,)) as pool:
+        reading = pool.submit(file.read, 0, 10)
+        threading.Timer(0.2, cancelled.set).start()
+        assert isinstance(reading.exception(timeout=5), CancelledError)
+
+
+@pytest.mark.parametrize(("fields", "requests"), [(["text"], 1), (["id"], 10)])
+def test_row_groups_share_a_request_unless_other_columns_lie_between(hub, fields, requests):
+    ((path, content),) = parquet_files(texts(600), files=1, rows_per_group=20).items()
+    commit = hub.add("zoo/web", {path: content}).head
+    file = remote_files.RemoteFile(repository="zoo/web", commit=commit, path=path, size=len(content))
+    remote_records.first_rows(file)
+    hub.ranges.clear()
+    assert len(list(remote_records.parquet_records(file, range(205, 395), fields))) == 190
+    assert len(hub.ranges) == requests and hub.range_bytes < len(content) / 3 / requests * 1.05
 
 
 def test_silent_hub_and_damaged_file_end_with_one_line(hub, file, monkeypatch):

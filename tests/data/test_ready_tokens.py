@@ -12,6 +12,7 @@ from shoal.data.shards import surveying
 from shoal.errors import UserError
 
 IDS = np.random.default_rng(0).integers(1, 256, 12_000)
+SETTINGS = {"tokenizer": "bytes", "sequence": 8, "held_out": 0.0, "args": {}}
 
 
 @pytest.fixture(autouse=True)
@@ -21,8 +22,7 @@ def small_shards(tmp_path, monkeypatch):
 
 
 def load(path, **values):
-    settings = {"tokenizer": "bytes", "sequence": 8, "held_out": 0.0, "args": {}} | values
-    return sources.load(source="shards", files=[path.name], base=path.parent, **settings)
+    return sources.load(source="shards", files=[path.name], base=path.parent, **SETTINGS | values)
 
 
 def tokens_of(corpus):
@@ -104,6 +104,22 @@ def test_records_of_ids_lose_only_their_padding(tmp_path, name):
     records = [{"input_ids": [*row, 0, 0], "attention_mask": [1] * len(row) + [0, 0]} for row in rows]
     corpus = load(save_records(tmp_path / name, records), fields=["input_ids", "attention_mask"])
     assert tokens_of(corpus) == IDS.tolist()
+
+
+@pytest.mark.parametrize("name", ["a.npy", "a.jsonl"])
+def test_plain_text_validates_any_kind_of_corpus(tmp_path, name):
+    np.save(tmp_path / "a.npy", IDS)
+    save_records(tmp_path / "a.jsonl", [{"input_ids": IDS.tolist()}])
+    (tmp_path / "held.txt").write_text("the cod swims")
+    assert bytes(load(tmp_path / name, validation=["held.txt"]).held_out.tokens) == b"the cod swims\0"
+
+
+@pytest.mark.parametrize("source", ["files", "records"])
+def test_other_sources_name_the_one_that_reads_ready_tokens(tmp_path, source):
+    IDS.astype("<u2").tofile(tmp_path / "files.bin")
+    save_records(tmp_path / "records.jsonl", [{"input_ids": [1, 2]}] * 3)
+    with pytest.raises(UserError, match='source = "shards"'):
+        sources.load(source=source, files=[f"{source}.*"], base=tmp_path, **SETTINGS)
 
 
 @pytest.mark.parametrize("name", ["a.jsonl", "a.parquet"])

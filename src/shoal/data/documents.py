@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NoReturn, TextIO
 
 from shoal.data import compressed
-from shoal.data.file_kinds import refuse_known_kind
+from shoal.data.file_kinds import TOKEN_SUFFIXES, refuse_known_kind
 from shoal.data.tokenizer import CHUNK, cut
 from shoal.errors import UserError
 
@@ -132,6 +132,8 @@ def refuse_binary(files: Sequence[Path]) -> NoReturn:
     refuse_known_kind(files[0], "data.files")
     several = f" and {len(files) - 1} more files are" if len(files) > 1 else " is"
     hint = f'name text files, or write encoding = "{BYTES}" to train on raw bytes'
+    if files[0].suffix.lower() in TOKEN_SUFFIXES:
+        hint = f'if it holds token ids, write source = "shards" and name their tokenizer; otherwise {hint}'
     raise UserError(f"{files[0].name}{several} not text", key=_KEY, hint=hint)
 
 

@@ -7,6 +7,8 @@ from pathlib import Path
 
 from shoal.errors import UserError
 
+TOKEN_SUFFIXES = (".bin", ".npy")
+"""Those of files that may be arrays of token ids."""
 _AS_TEXT = "save its text as a .txt file"
 _AS_TABLE = "save it as .xlsx or CSV"
 _KINDS = {

@@ -14,7 +14,12 @@ _BY_NAME = {
     **dict.fromkeys(("node_modules", "bower_components", "site-packages", "__pypackages__"), "installed packages"),
     **dict.fromkeys(("__pycache__", "__MACOSX"), "generated files"),
 }
-_BY_MARKER = {"pyvenv.cfg": "a virtual environment", "conda-meta": "a conda environment", "CACHEDIR.TAG": "a cache"}
+_BY_MARKER = {
+    "pyvenv.cfg": "a virtual environment",
+    "conda-meta": "a conda environment",
+    "CACHEDIR.TAG": "a cache",
+    "tokenizer_config.json": "a model or a tokenizer",
+}
 _ANY_NAME = "\0"
 """A name that only a wildcard matches."""
 _LISTED = 4

@@ -12,9 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.data import documents
+from shoal.data.file_kinds import TOKEN_SUFFIXES
 from shoal.errors import UserError
 
-SUFFIXES = (".bin", ".npy")
 _HEAD_BYTES = 1 << 16
 _HEADER = struct.Struct("<3i1012x")
 """llm.c's: a magic number, a version and the number of tokens."""
@@ -35,7 +35,7 @@ class Layout:
 
 def is_token_array(path: Path) -> bool:
     """Whether the file is meant to hold token ids. It may be damaged."""
-    if path.suffix.lower() not in SUFFIXES:
+    if path.suffix.lower() not in TOKEN_SUFFIXES:
         return False
     try:
         return layout_of(path) is not None

@@ -117,6 +117,8 @@ def check_length(messages: Sequence[Any]) -> None:
 
 def _turns(message: Any, omissions: Omissions) -> list[Turn]:
     if not isinstance(message, Mapping):
+        if type(message) is int:
+            raise ValueError('has a list of numbers; if they are token ids, write source = "shards"')
         raise ValueError("has a list where one text or a list of messages is expected; join or choose its items")
     if len(message) == 2 and isinstance(text := message.get("content"), str) and message.get("role") in _USUAL_ROLES:
         return [Turn(role=message["role"], content=text)]  # as below, but ten times as fast

@@ -70,10 +70,15 @@ def batches_of(file: Any, groups: Iterable[int], fields: Collection[str] | None)
         yield from file.iter_batches(rows, row_groups=[group], columns=wanted, use_threads=False)
 
 
+def columns_of(footer: Any, fields: Collection[str]) -> list[int]:
+    """The numbers of the columns in which a Parquet file stores the `fields`. A nested field has several."""
+    paths = [f"{footer.schema.column(number).path}." for number in range(footer.num_columns)]
+    return [number for number, path in enumerate(paths) if any(path.startswith(f"{name}.") for name in fields)]
+
+
 def row_group_sizes(footer: Any, fields: Collection[str]) -> list[tuple[int, int]]:
     """The number of rows in each row group of a Parquet file, and the bytes of their `fields` before compression."""
-    paths = [f"{footer.schema.column(number).path}." for number in range(footer.num_columns)]
-    columns = [number for number, path in enumerate(paths) if any(path.startswith(f"{name}.") for name in fields)]
+    columns = columns_of(footer, fields)
     groups = map(footer.row_group, range(footer.num_row_groups))
     return [(group.num_rows, sum(group.column(each).total_uncompressed_size for each in columns)) for group in groups]
 

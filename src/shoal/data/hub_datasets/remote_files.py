@@ -17,11 +17,13 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator
 from shoal.data.hub_datasets.names import DatasetName
 from shoal.data.hub_datasets.source import DatasetSource, Unreachable
 from shoal.errors import Notice, UserError
-from shoal.utils import hub
+from shoal.utils import cancellation, hub
 
 KEY = "data.files"
 FIRST_RETRY_S = 0.5
 """The wait after a failed request. It doubles, up to `hub.RETRY_S`."""
+REQUEST_BYTES = 1 << 23
+"""The most that is requested ahead of what has been read."""
 _CHUNK = 1 << 16
 
 
@@ -45,9 +47,13 @@ class RemoteFile(BaseModel):
     def name(self) -> str:
         return f"{self.repository}/{self.path}"
 
-    def open(self) -> io.RawIOBase:
-        """A seekable file, each of whose reads is a request. Its errors are those of `read`."""
-        return _Reader(self)
+    def open(self, *, needed_until: int = 0) -> io.RawIOBase:
+        """A seekable file with the errors of `read`.
+
+        Args:
+            needed_until: the bytes before this offset are requested ahead, so that small reads share a request.
+        """
+        return _Reader(self, needed_until)
 
     def read(self, start: int, stop: int) -> bytes:
         """The bytes from `start` to `stop`. A request that fails is continued where it has ended.
@@ -56,6 +62,7 @@ class RemoteFile(BaseModel):
             Unreachable: the Hub has made no progress for `hub.STALL_S`, has limited the requests for
                 `hub.RATE_LIMIT_S`, or has never been reached.
             UserError: it refuses the file.
+            CancelledError: see `shoal.utils.cancellation`.
         """
         stop = min(stop, self.size)
         content = bytearray()
@@ -65,6 +72,7 @@ class RemoteFile(BaseModel):
             try:
                 for chunk in self._request(start + len(content), stop):
                     _connection.was_reached = True
+                    cancellation.check()
                     content += chunk
                     retries = _Retries()
             except hub.Unavailable as error:
@@ -106,7 +114,7 @@ class _Connection:
             warnings.warn(text, Notice, stacklevel=2)
 
     def wait_for_rate_limit(self) -> None:
-        time.sleep(max(0.0, self._limited_until - time.monotonic()))
+        cancellation.sleep(self._limited_until - time.monotonic())
 
 
 _connection = _Connection()
@@ -135,7 +143,7 @@ class _Retries:
         if is_limited:
             _connection.note_rate_limit(wait_s)
         else:
-            time.sleep(wait_s)
+            cancellation.sleep(wait_s)
         return True
 
 
@@ -151,9 +159,12 @@ def _requested_wait_s(error: hub.Unavailable) -> float:
 
 
 class _Reader(io.RawIOBase):
-    def __init__(self, file: RemoteFile) -> None:
+    def __init__(self, file: RemoteFile, needed_until: int) -> None:
         self._file = file
+        self._needed_until = needed_until
         self._position = 0
+        self._buffer = b""
+        self._buffer_start = 0
 
     def readable(self) -> bool:
         return True
@@ -167,7 +178,14 @@ class _Reader(io.RawIOBase):
         return self._position
 
     def read(self, size: int = -1) -> bytes:
-        content = self._file.read(self._position, self._file.size if size < 0 else self._position + size)
+        start = self._position
+        stop = self._file.size if size < 0 else start + size
+        offset = start - self._buffer_start
+        content = self._buffer[offset : offset + stop - start] if offset >= 0 else b""
+        if (missing := start + len(content)) < stop:
+            self._buffer = self._file.read(missing, max(stop, min(self._needed_until, missing + REQUEST_BYTES)))
+            self._buffer_start = missing
+            content += self._buffer[: stop - missing]
         self._position += len(content)
         return content
 

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import io
 import json
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from operator import add
 from pathlib import PurePosixPath
 from typing import Any, BinaryIO
 
 from shoal.data import compressed
 from shoal.data.formats import Record, columnar, json_values
 from shoal.data.formats.column_types import record_decoder
-from shoal.data.hub_datasets.remote_files import KEY, RemoteFile
+from shoal.data.hub_datasets.remote_files import KEY, REQUEST_BYTES, RemoteFile
 from shoal.errors import UserError
 
-REQUEST_BYTES = 1 << 23
-"""The most that is requested ahead of what has been read."""
 _HEAD_BYTES = 1 << 22
+_DENSE_SHARE = 0.7
 _FOOTERS = 32
 """Footers that stay in memory. That of a large file has several megabytes, and all its shards need it."""
 
@@ -61,8 +61,18 @@ def first_rows(file: RemoteFile) -> list[int]:
     return rows
 
 
+def _dense_end(footer: Any, groups: Sequence[int], fields: Collection[str] | None) -> int:
+    """The offset at which the `fields` of these row groups end, if little else lies between them; otherwise 0."""
+    columns = range(footer.num_columns) if fields is None else columnar.columns_of(footer, fields)
+    chunks = [footer.row_group(group).column(column) for group in groups for column in columns]
+    starts = [chunk.dictionary_page_offset or chunk.data_page_offset for chunk in chunks]
+    sizes = [chunk.total_compressed_size for chunk in chunks]
+    end = max(map(add, starts, sizes), default=0)
+    return end if sum(sizes) >= _DENSE_SHARE * (end - min(starts, default=0)) else 0
+
+
 def parquet_records(file: RemoteFile, rows: range, fields: Collection[str] | None) -> Iterator[Record]:
-    """The `fields` of the `rows`. Other columns and other row groups are not downloaded."""
+    """The `fields` of the `rows`. Other row groups are not downloaded, nor are large columns of other fields."""
     firsts = first_rows(file)
     groups = [group for group in range(len(firsts) - 1) if firsts[group] < rows.stop and rows.start < firsts[group + 1]]
     if not groups:
@@ -70,7 +80,9 @@ def parquet_records(file: RemoteFile, rows: range, fields: Collection[str] | Non
     with columnar.explained(file.name):
         from pyarrow import parquet
 
-        reader = parquet.ParquetFile(file.open(), metadata=_footer(file), buffer_size=REQUEST_BYTES, pre_buffer=False)
+        footer = _footer(file)
+        source = file.open(needed_until=_dense_end(footer, groups, fields))
+        reader = parquet.ParquetFile(source, metadata=footer, buffer_size=REQUEST_BYTES, pre_buffer=False)
         decode = record_decoder(reader.schema_arrow)
         row = firsts[groups[0]]
         for batch in columnar.batches_of(reader, groups, fields):

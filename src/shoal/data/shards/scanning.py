@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from shoal.data import formats, token_arrays
 from shoal.data.accounting import Place
 from shoal.data.shards import readers
 from shoal.data.shards.parts import Content, Part, Reading, digest_of, hash_of
@@ -69,12 +70,13 @@ class Scanner:
         """The parts of the files, without empty ones, and without the files that repeat another."""
         scanned = list[Scanned]()
         seen = set[str]() if held_out else self._trained
+        kind = self._kind_of_validation(paths) if held_out else self._reading
         with progress.activity("reading the text") as show:
             for path in paths:
                 size = path.stat().st_size
                 found = list[Scanned]()
                 done_bytes = 0
-                for each in self._parts_of(path):
+                for each in self._parts_of(path, kind):
                     found.append(each)
                     done_bytes = min(size, done_bytes + each.part.bytes)
                     show(f"reading the text: {100 * (self._done_bytes + done_bytes) // max(1, self._total_bytes)} %")
@@ -82,6 +84,12 @@ class Scanner:
                 if found and self._is_new(path, found, seen, held_out=held_out):
                     scanned += found
         return scanned
+
+    def _kind_of_validation(self, paths: Sequence[Path]) -> Reading:
+        """The settings that select the readers of validation files, which may be plain text beside any other data."""
+        records = self._reading.records and any(map(formats.reader, paths))
+        arrays = self._reading.arrays and any(map(token_arrays.is_token_array, paths))
+        return self._reading.model_copy(update={"records": records, "arrays": arrays})
 
     def _is_new(self, path: Path, found: Sequence[Scanned], seen: set[str], *, held_out: bool) -> bool:
         digest = hash_of([each.part.digest for each in found])
@@ -98,8 +106,8 @@ class Scanner:
             self.accounting.note(place, "UTF-8 with damaged characters")
         return True
 
-    def _parts_of(self, path: Path) -> Iterator[Scanned]:
-        reader = readers.reader_for(str(path), self._reading, remote=False)
+    def _parts_of(self, path: Path, kind: Reading) -> Iterator[Scanned]:
+        reader = readers.reader_for(str(path), kind, remote=False)
         if reader is None:
             self.accounting.skip(self._splits.name(path), NOT_RECORDS)
             return

@@ -23,7 +23,7 @@ from shoal.data.shards.parts import LARGE_BYTES, Part, Shard
 from shoal.data.shards.tokenising import tokens_of
 from shoal.data.tokenizer import Tokenizer
 from shoal.errors import UserError
-from shoal.utils import cache, cgroups, progress
+from shoal.utils import cache, cancellation, cgroups, progress
 from shoal.utils.files import duplicate, writing
 from shoal.utils.system import locked
 
@@ -130,11 +130,13 @@ class Store:
             return
         # Workers of one machine begin at different shards, instead of waiting for each other.
         first = os.getpid() % len(missing)
-        pool = ThreadPoolExecutor(_thread_count(), "tokenising")
+        cancelled = threading.Event()
+        pool = ThreadPoolExecutor(_thread_count(), "tokenising", cancellation.watch, (cancelled,))
         try:
             results = pool.map(self._make, missing[first:] + missing[:first])
             deque(progress.counted(results, "tokenising shards", len(missing)), maxlen=0)
         finally:
+            cancelled.set()
             pool.shutdown(cancel_futures=True)
 
     def check(self, numbers: Sequence[int]) -> None:
