@@ -85,3 +85,10 @@ def test_what_makes_no_sense_is_refused(change: dict[str, Any], key: str) -> Non
     with pytest.raises(UserError) as caught:
         learning_rate(**{"name": "cosine", "base": 1.0, "steps": 10, "warmup": 0, "floor": 0.1, **change})
     assert caught.value.key == key
+
+
+def test_the_rate_stays_at_its_peak_until_the_decay() -> None:
+    rate = learning_rate("linear", base=1.0, steps=111, warmup=10, floor=0.2, decay=0.4)
+    assert {rate(t) for t in range(10, 71)} == {1.0}
+    assert rate(90) == pytest.approx(0.6)
+    assert rate(110) == 0.2

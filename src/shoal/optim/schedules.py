@@ -18,7 +18,9 @@ _SHAPES: dict[str, Callable[[float], float]] = {
 """Name → the remaining fraction of (base - floor), as progress goes from 0 after warm-up to 1."""
 
 
-def learning_rate(name: str, *, base: float, steps: int, warmup: int = 0, floor: float = 0.0) -> LearningRate:
+def learning_rate(
+    name: str, *, base: float, steps: int, warmup: int = 0, floor: float = 0.0, decay: float = 1.0
+) -> LearningRate:
     """The schedule `name` for a run of `steps` steps.
 
     During warm-up the rate rises linearly, ``base * (t + 1) / (warmup + 1)``: it is never 0, and it reaches `base` at
@@ -31,6 +33,7 @@ def learning_rate(name: str, *, base: float, steps: int, warmup: int = 0, floor:
         steps: steps of the whole run, warm-up included.
         warmup: steps before `base` is reached.
         floor: share of `base` that is left at the end.
+        decay: share of the steps after warm-up over which the rate falls; before them it stays at `base`.
 
     Raises:
         UserError: unknown name, or a number out of range.
@@ -43,13 +46,17 @@ def learning_rate(name: str, *, base: float, steps: int, warmup: int = 0, floor:
         raise UserError("warm-up cannot be negative", key="schedule.warmup", value=warmup)
     if not 0 <= floor <= 1:
         raise UserError("the floor is a share of the learning rate, from 0 to 1", key="schedule.floor", value=floor)
-    shape, fall = _SHAPES[name], max(1, steps - 1 - warmup)
+    if not 0 < decay <= 1:
+        raise UserError("the decay takes a share of the steps, above 0 and up to 1", key="schedule.decay", value=decay)
+    shape = _SHAPES[name]
+    first = warmup + round((1 - decay) * max(0, steps - 1 - warmup))
+    fall = max(1, steps - 1 - first)
     low = base if name == "constant" else base * floor
 
     def rate(t: int) -> float:
         if t < warmup:
             return base * (t + 1) / (warmup + 1)
-        left = shape(min(1.0, (t - warmup) / fall))
+        left = shape(min(1.0, max(0, t - first) / fall))
         return base * left + low * (1.0 - left)  # exact at both ends
 
     return rate

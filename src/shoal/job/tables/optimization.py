@@ -100,6 +100,13 @@ class Schedule(Table):
         description="Warm-up steps, over which the learning rate rises to its peak. Raise it if the first steps"
         " diverge. A run shorter than this never reaches the peak.",
     )
+    decay: float = Field(
+        default=1.0,
+        gt=0,
+        le=1,
+        description="The fraction of the steps after the warm-up over which the rate falls. Before them it stays at its"
+        " peak.",
+    )
     floor: float = Field(
         default=0.1, ge=0, le=1, description='Final learning rate, as a fraction of the peak. Ignored by "constant".'
     )
