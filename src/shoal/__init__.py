@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from shoal.api import finetune as finetune
     from shoal.api import join as join
     from shoal.api import open as open
+    from shoal.api import pretrain as pretrain
     from shoal.api import start as start
     from shoal.api.sharing.share import share as share
     from shoal.dropin import DecentralizedDataParallel as DecentralizedDataParallel
@@ -30,7 +31,7 @@ plan that peers exchange changes its format or meaning. docs/formats.md lists th
 tests/released/wire pins the messages."""
 
 _LAZY = {"DecentralizedDataParallel": "shoal.dropin", "share": "shoal.api.sharing.share"} | dict.fromkeys(
-    ("Run", "evaluate", "finetune", "join", "open", "start"), "shoal.api"
+    ("Run", "evaluate", "finetune", "join", "open", "pretrain", "start"), "shoal.api"
 )
 
 

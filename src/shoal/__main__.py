@@ -10,7 +10,7 @@ if __name__ == "__main__":  # a job's modules may be in the working folder, but 
 
 from shoal.utils import heap, system
 
-TRAINING_COMMANDS = ("finetune", "host", "join", "plan", "train")
+TRAINING_COMMANDS = ("finetune", "host", "join", "plan", "pretrain", "train")
 """They run training passes. ``plan`` times a few, which need the same allocator as a worker's."""
 
 

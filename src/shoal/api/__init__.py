@@ -1,4 +1,5 @@
-"""The Python API, which `shoal` exports: `finetune`, `start`, `join`, `open` and `Run`. See docs/python.md.
+"""The Python API, which `shoal` exports: `finetune`, `pretrain`, `start`, `join`, `open` and `Run`.
+See docs/python.md.
 
 A run's launcher is a child process (`sessions`). The caller therefore needs no ``__main__`` guard, and keeps its event
 loop, its signal handlers and its memory allocator.
@@ -9,6 +10,7 @@ from shoal.api.run import Run as Run
 from shoal.api.starting import finetune as finetune
 from shoal.api.starting import join as join
 from shoal.api.starting import open as open
+from shoal.api.starting import pretrain as pretrain
 from shoal.api.starting import start as start
 
 Finetuned = Run

@@ -14,11 +14,13 @@ from shoal.api.run import Callback, Data, PathLike, Run
 from shoal.api.sessions import OwnSession, StoredSession
 from shoal.errors import UserError
 from shoal.launcher.spec import (
+    UPLINK,
     Elastic,
     FinetuneSource,
     JobSource,
     JoinSource,
     LaunchSpec,
+    PretrainSource,
     ResourceOptions,
     placement_of,
 )
@@ -82,8 +84,7 @@ def finetune(
     from shoal.api.saved_models import saved_model
     from shoal.integrations import in_memory
 
-    if callback is not None and not wait:
-        raise UserError("it is called while the run is awaited", key="callback", hint="give it to run.wait instead")
+    _check_callback(callback, wait=wait)
     placement = placement_of(
         host=host, name=name, port=port, address=address, relays=_texts(relays), invite_for=invite_for
     )
@@ -109,6 +110,83 @@ def finetune(
         placement=placement,
         resources=resources,
         overrides=_overrides(saved.with_settings(settings or {})),
+        steps=steps,
+        resume=resume,
+        serve=serve,
+        runs=runs,
+    )
+    run = _started(spec, quiet=quiet)
+    return run.wait(callback=callback) if wait else run
+
+
+def pretrain(
+    data: Data,
+    *,
+    size: int | str | None = None,
+    time: str | None = None,
+    cards: str | Sequence[str] = (),
+    uplink: str = UPLINK,
+    tokens: int | str | None = None,
+    tokenizer: PathLike | None = None,
+    validation: Data | None = None,
+    epochs: float | None = None,
+    steps: int | None = None,
+    settings: Mapping[str, Any] | None = None,
+    host: bool = False,
+    name: str | None = None,
+    port: int | None = None,
+    address: str | None = None,
+    relays: str | Sequence[str] = (),
+    invite_for: str | None = None,
+    serve: bool = False,
+    workers: int | None = None,
+    memory: str | None = None,
+    threads: int | None = None,
+    device: str | None = None,
+    resume: bool = False,
+    runs: PathLike = "runs",
+    wait: bool = True,
+    callback: Callback | None = None,
+    quiet: bool = False,
+) -> Run:
+    """Train a new language model on `data`, as ``shoal pretrain`` does. Other arguments are as for `finetune`.
+
+    Args:
+        size: all parameters of the model, such as ``"124M"``.
+        time: instead of `size`, how long to train, such as ``"10h"``.
+        cards: the GPUs of the group that `time` is for, such as ``"4090x8"`` (default: this machine).
+        tokenizer: a folder or a name on the Hub (default: one is trained on `data`).
+
+    Raises:
+        UserError: the data or an option cannot be used.
+        ShoalError: training has failed.
+    """
+    from shoal.integrations import in_memory
+
+    _check_callback(callback, wait=wait)
+    placement = placement_of(
+        host=host, name=name, port=port, address=address, relays=_texts(relays), invite_for=invite_for
+    )
+    resources = _resources(workers, memory, threads, device)
+    overrides = _overrides(settings)
+    runs = Path(runs)
+    data, validation = in_memory.splits_of(data, validation)
+    source = PretrainSource(
+        data=tuple(in_memory.paths_of(data, runs, resumes=resume)),
+        validation=() if validation is None else tuple(in_memory.paths_of(validation, runs, resumes=resume)),
+        size=None if size is None else str(size),
+        time=None if time is None else str(time),
+        cards=_texts(cards),
+        uplink=uplink,
+        tokens=None if tokens is None else str(tokens),
+        tokenizer=None if tokenizer is None else os.fspath(tokenizer),
+        epochs=epochs,
+    )
+    spec = LaunchSpec(
+        source=source,
+        placement=placement,
+        resources=resources,
+        overrides=overrides,
         steps=steps,
         resume=resume,
         serve=serve,
@@ -230,6 +308,11 @@ def _started(spec: LaunchSpec, *, quiet: bool) -> Run:
     loaded_model.free_all()
     session = OwnSession(spec, shows_steps=not in_notebook())
     return Run(session, quiet=quiet)._await_start()
+
+
+def _check_callback(callback: Callback | None, *, wait: bool) -> None:
+    if callback is not None and not wait:
+        raise UserError("it is called while the run is awaited", key="callback", hint="give it to run.wait instead")
 
 
 def _resources(workers: int | None, memory: str | None, threads: int | None, device: object) -> ResourceOptions:

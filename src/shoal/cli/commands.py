@@ -16,12 +16,13 @@ from shoal.utils.text import harmless
 
 FIRST = (
     ("shoal finetune MODEL DATA", "fine-tune a published model"),
+    ("shoal pretrain DATA", "train a new model on your text"),
     ("shoal init my-job", "write a job"),
     ("shoal train my-job/job.toml", "train it"),
     ("shoal doctor", "diagnose this machine"),
 )
 GROUPS = {
-    "Start": ("finetune", "init", "doctor", "data", "train"),
+    "Start": ("finetune", "pretrain", "init", "doctor", "data", "train"),
     "Use the result": ("evaluate", "chat", "serve", "export"),
     "Elastic runs": ("worth", "host", "join", "leave", "end", "peers", "invite", "expel", "relay", "borrow", "lend"),
     "Measure and predict": ("probe", "plan", "simulate"),

@@ -11,6 +11,8 @@ from shoal.cli.launching import launch_and_exit
 from shoal.cli.options import (
     Address,
     Device,
+    DryRun,
+    Host,
     InviteFor,
     JsonLines,
     LocalWorkers,
@@ -81,7 +83,7 @@ def finetune(
     epochs: Annotated[float | None, typer.Option("--epochs", help="Passes over the data (default: 1 to 3).")] = None,
     steps: Steps = None,
     overrides: Overrides = None,
-    host: Annotated[bool, typer.Option("--host", help="Print an invitation with which other machines join.")] = False,
+    host: Host = False,
     private: Annotated[
         bool, typer.Option("--private", help="With --host: DATA stays here, and each member brings its own.")
     ] = False,
@@ -96,7 +98,7 @@ def finetune(
     threads: Threads = None,
     device: Device = None,
     resume: Resume = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Write the job file, but do not train.")] = False,
+    dry_run: DryRun = False,
     runs: Runs = RUNS,
     as_json: JsonLines = False,
 ) -> None:

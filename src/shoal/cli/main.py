@@ -38,6 +38,7 @@ from shoal.cli import (
     models,
     planning,
     predicting,
+    pretraining,
     probing,
     runs,
     serving,
@@ -65,6 +66,7 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 finetuning.add_to(app)
+pretraining.add_to(app)
 training.add_to(app)
 joining.add_to(app)
 membership.add_to(app)
@@ -100,7 +102,7 @@ def _common(
     ] = False,
 ) -> None:
     """Options before the command."""
-    if context.invoked_subcommand in ("finetune", "host", "join", "relay"):
+    if context.invoked_subcommand in ("finetune", "pretrain", "host", "join", "relay"):
         context.with_resource(exit_on_second_interrupt())
 
 

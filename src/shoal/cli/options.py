@@ -68,6 +68,8 @@ Resume = Annotated[
     typer.Option("--resume", help="Resume the named run, or the newest one of this job and data, if there is one."),
 ]
 Steps = Annotated[int | None, typer.Option("--steps", min=1, help="Total steps to train; short for --set run.steps=N.")]
+Host = Annotated[bool, typer.Option("--host", help="Print an invitation with which other machines join.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Write the job file, but do not train.")]
 Serve = Annotated[
     bool,
     typer.Option("--serve", help="Stay up after the last step, for late members and `shoal chat`; sets run.serve."),
@@ -124,6 +126,16 @@ InviteFor = Annotated[
     str | None,
     typer.Option("--invite-for", metavar="TIME", help=f"How long the invitation is valid (default: {INVITE_FOR})."),
 ]
+
+# The options that describe a pretraining run.
+ModelSize = Annotated[
+    str | None, typer.Option("--size", metavar="COUNT", help="All parameters of the new model, such as 124M.")
+]
+Tokens = Annotated[
+    str | None,
+    typer.Option("--tokens", metavar="COUNT", help="Tokens to train on, such as 3B (default: as suits the size)."),
+]
+Uplink = Annotated[str, typer.Option("--uplink", metavar="RATE", help="The slowest uplink of the cards' owners.")]
 
 
 def check_target(target: Path) -> None:

@@ -1,4 +1,4 @@
-"""``shoal worth``: predict what friends are worth to a fine-tuning run, before anybody is invited."""
+"""``shoal worth``: predict what friends are worth to a run, before anybody is invited."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from shoal.cli.options import AsJson, Overrides
+from shoal.cli.options import AsJson, ModelSize, Overrides, Tokens, Uplink
 from shoal.errors import UserError
+from shoal.launcher.spec import UPLINK
 from shoal.utils.terminal import echo
-from shoal.utils.units import BANDWIDTH, parse_option
 from shoal.utils.waiting import starting, waiting
 
 if TYPE_CHECKING:
@@ -30,6 +30,7 @@ Examples:
   shoal worth Qwen/Qwen3-8B --card 4090x8 --records 100000
   shoal worth Qwen/Qwen3-8B chats.jsonl --card 4090 --card 3060 --uplink "40 Mbps"
   shoal worth Qwen/Qwen3-8B --card 3060 --set plan.name=op-fence --json
+  shoal worth --size 560M --card 4090x16
 """
 ASSUMED_RECORDS = 1000
 ASSUMED_WORDS = 250
@@ -43,7 +44,9 @@ def add_to(app: typer.Typer) -> None:
 
 
 def worth(
-    model: Annotated[str, typer.Argument(metavar="MODEL", help="A name on the Hugging Face Hub, or a model's folder.")],
+    model: Annotated[
+        str | None, typer.Argument(metavar="[MODEL]", help="A name on the Hugging Face Hub, or a model's folder.")
+    ] = None,
     data: Annotated[
         list[str] | None,
         typer.Argument(metavar="[DATA...]", help="As for `shoal finetune` (default: 1,000 texts of 250 tokens)."),
@@ -59,49 +62,78 @@ def worth(
     records: Annotated[
         int | None, typer.Option("--records", min=10, max=10**9, help="Without DATA: the number of texts to assume.")
     ] = None,
-    uplink: Annotated[str, typer.Option("--uplink", metavar="RATE", help="The slowest member's uplink.")] = "20 Mbps",
+    size: ModelSize = None,
+    tokens: Tokens = None,
+    uplink: Uplink = UPLINK,
     overrides: Overrides = None,
     as_json: AsJson = False,
 ) -> None:
-    """Predict how much sooner `shoal finetune --host` reaches the same loss with friends than alone.
+    """Predict how much sooner a hosted run reaches the same loss with friends than alone: `shoal finetune` of MODEL, or
+    `shoal pretrain` of a new model with --size.
 
     Only the model's configuration and tokenizer are downloaded. The speeds of the cards come from published figures.
     """
-    from shoal.cluster.cards import named_cards
+    from shoal.cluster.cards import named_cards, uplink_of
     from shoal.runtime.processes.preloading import import_libraries, pretrained_modules
 
+    _check_kind_of_run(model, size, tokens=tokens, records=records)
     if not card_names:
         raise UserError("no card is named", key="--card", hint="write yours and a friend's: --card 4090 --card 3060")
     if data and records is not None:
         raise UserError("DATA sets the number of records", key="--records", value=records, hint="leave one of them out")
-    records = records or ASSUMED_RECORDS
     cards = named_cards(card_names, key="--card")
     if len(cards) == 1:
         cards *= 2
-    uplink_bytes_per_s = parse_option("--uplink", uplink, BANDWIDTH.parse)
-    if not 0 < uplink_bytes_per_s < float("inf"):
-        raise UserError("it must be above zero", key="--uplink", value=uplink, hint='write "20 Mbps"')
+    uplink_bytes_per_s = uplink_of(uplink)
     with starting(silent=as_json):
         import_libraries(pretrained_modules())
+        from shoal.analysis.predict.pretraining import pretraining_worth
         from shoal.analysis.predict.worth import predict_worth
         from shoal.analysis.report.worth import worth_lines
-        from shoal.core import loading, resolution
-        from shoal.runtime.preparation import finetuning
-        from shoal.runtime.preparation.holding import FROZEN
+        from shoal.core import resolution
+        from shoal.runtime.preparation.pretraining.dial import dial_of
         from shoal.utils.text import to_json
 
-    with waiting("predicting", silent=as_json), resolution.resolving(), _given_or_assumed(data, records) as files:
-        settings = finetuning.choose(model, files, overrides or (), shares_data=True, workers=1, trains=False)
-        job = loading.with_steps(finetuning.chosen_job(settings))
-        if records > MOST_WRITTEN:
-            job = _lengthened(job, settings, records)
-        may_quantise = job.model.adapt.name == "lora" and all(setting.key != FROZEN for setting in settings)
-        prediction = predict_worth(job, cards, uplink_bytes_per_s, may_quantise=may_quantise, looks_ahead=True)
+    with waiting("predicting", silent=as_json), resolution.resolving():
+        if model is None:
+            dial = dial_of(size=size, time=None, tokens=tokens)
+            prediction = pretraining_worth(dial, overrides or (), cards, uplink_bytes_per_s)
+        else:
+            records = records or ASSUMED_RECORDS
+            with _given_or_assumed(data, records) as files:
+                job, may_quantise = _finetuning_job(model, files, overrides or (), records)
+                prediction = predict_worth(job, cards, uplink_bytes_per_s, may_quantise=may_quantise, looks_ahead=True)
+    assumed_data = model is not None and not data
     if as_json:
-        inputs = {"uplink_bytes_per_s": uplink_bytes_per_s, "assumed_data": not data}
+        inputs = {"uplink_bytes_per_s": uplink_bytes_per_s, "assumed_data": assumed_data}
         echo(to_json({"kind": "prediction", "worth": prediction.worth, **asdict(prediction), **inputs}))
     else:
-        echo("\n".join(worth_lines(prediction, uplink=uplink, has_data=bool(data))))
+        echo("\n".join(worth_lines(prediction, uplink=uplink, has_data=not assumed_data)))
+
+
+def _check_kind_of_run(model: str | None, size: str | None, *, tokens: str | None, records: int | None) -> None:
+    if model is None and size is None:
+        raise UserError(
+            "no model is named", key="MODEL", hint="name one to fine-tune, or write --size 124M to pretrain"
+        )
+    if model is not None and (size or tokens):
+        hint = "leave it out, or leave out MODEL and DATA"
+        raise UserError("it describes pretraining", key="--size" if size else "--tokens", hint=hint)
+    if model is None and records is not None:
+        raise UserError("it describes fine-tuning", key="--records", value=records, hint="write --tokens instead")
+
+
+def _finetuning_job(model: str, files: Sequence[str], overrides: Sequence[str], records: int) -> tuple[Job, bool]:
+    """The job of ``shoal finetune``, and whether its frozen weights may be quantised."""
+    from shoal.core import loading
+    from shoal.runtime.preparation import finetuning
+    from shoal.runtime.preparation.holding import FROZEN
+
+    settings = finetuning.choose(model, files, overrides, shares_data=True, workers=1, trains=False)
+    job = loading.with_steps(finetuning.chosen_job(settings))
+    if records > MOST_WRITTEN:
+        job = _lengthened(job, settings, records)
+    return job, job.model.adapt.name == "lora" and all(setting.key != FROZEN for setting in settings)
 
 
 def _lengthened(job: Job, settings: Sequence[Setting], records: int) -> Job:

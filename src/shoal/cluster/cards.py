@@ -21,6 +21,7 @@ from shoal.cluster.cluster import Cluster, Device, Links, Rule
 from shoal.cluster.local import LOOPBACK, gathered
 from shoal.errors import UserError
 from shoal.utils.devices import GpuInfo
+from shoal.utils.units import BANDWIDTH, parse_option
 
 ATTAINED = 1.35
 """The FLOP/s of 16-bit training on tensor cores, over the float32 peak. With checkpointing, QLoRA on Llama 8B takes
@@ -120,6 +121,18 @@ def named_cards(names: Sequence[str], *, key: str) -> list[Card]:
             raise UserError("no such group can be predicted", key=key, value=name, hint=hint)
         cards += [card or named_card(name, key=key)] * count
     return cards
+
+
+def uplink_of(text: str) -> float:
+    """The bytes per second of ``--uplink``.
+
+    Raises:
+        UserError: it is no rate above zero.
+    """
+    bytes_per_s = parse_option("--uplink", text, BANDWIDTH.parse)
+    if not 0 < bytes_per_s < float("inf"):
+        raise UserError("it must be above zero", key="--uplink", value=text, hint='write "20 Mbps"')
+    return bytes_per_s
 
 
 def _key(name: str) -> str:

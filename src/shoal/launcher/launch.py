@@ -10,7 +10,17 @@ from dataclasses import replace
 from shoal.launcher.events import Emit, phase
 from shoal.launcher.internal import managers
 from shoal.launcher.relay_consent import with_consent
-from shoal.launcher.spec import Elastic, FinetuneSource, JobSource, JoinSource, LaunchSpec, Local, Managed, Simulation
+from shoal.launcher.spec import (
+    Elastic,
+    FinetuneSource,
+    JobSource,
+    JoinSource,
+    LaunchSpec,
+    Local,
+    Managed,
+    PretrainSource,
+    Simulation,
+)
 from shoal.launcher.startup import fork_server, restrict_devices
 from shoal.runtime.lending.folder import loans_folder
 from shoal.runtime.processes import preloading
@@ -49,11 +59,12 @@ def launch(spec: LaunchSpec, emit: Emit) -> int:
         resources.check_device(spec.resources)
         if has_borrowed:
             spec = _with_relay_consent(spec, emit, has_borrowed=True)
-        if isinstance(source := spec.source, FinetuneSource):
-            from shoal.launcher.internal import finetuning
+        if isinstance(source := spec.source, FinetuneSource | PretrainSource):
+            from shoal.launcher.internal import finetuning, pretraining
 
             stack.enter_context(resolution.resolving())  # planning uses the corpus and the skeleton of the choices
-            spec = finetuning.with_chosen_job(spec, emit)
+            chooser = finetuning if isinstance(source, FinetuneSource) else pretraining
+            spec = chooser.with_chosen_job(spec, emit)
             if source.dry_run:
                 return 0
         if not isinstance(spec.placement, Simulation):
@@ -81,7 +92,7 @@ def _with_relay_consent(spec: LaunchSpec, emit: Emit, *, has_borrowed: bool) -> 
 
 def _begins_run(spec: LaunchSpec) -> bool:
     match spec.source:
-        case FinetuneSource(dry_run=dry_run):
+        case FinetuneSource(dry_run=dry_run) | PretrainSource(dry_run=dry_run):
             return not dry_run
         case JobSource(path=path):
             return os.path.exists(path)
@@ -91,7 +102,7 @@ def _begins_run(spec: LaunchSpec) -> bool:
 
 def _preloaded_modules(spec: LaunchSpec) -> Sequence[str]:
     match spec.source:
-        case FinetuneSource():
+        case FinetuneSource() | PretrainSource():
             return preloading.pretrained_modules()
         case JobSource(path=path):
             return preloading.modules_for(job_file_of(path), spec.overrides)

@@ -20,6 +20,7 @@ from shoal.utils.units import byte_count, parse_option, seconds
 RUNS = Path("runs")
 INVITE_FOR = "24h"
 KEEP_FOR = "24h"
+UPLINK = "20 Mbps"
 LAST_PORT = 65535
 _URL_SCHEMES = ("https://", "http://")
 
@@ -51,6 +52,23 @@ class FinetuneSource:
     epochs: float | None = None
     private: bool = False
     class_names: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
+    dry_run: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PretrainSource:
+    """A corpus, for which the launcher chooses a new model and its job. The fields are the options of
+    ``shoal pretrain``."""
+
+    data: tuple[str, ...]
+    validation: tuple[str, ...] = ()
+    size: str | None = None
+    time: str | None = None
+    cards: tuple[str, ...] = ()
+    uplink: str = UPLINK
+    tokens: str | None = None
+    tokenizer: str | None = None
+    epochs: float | None = None
     dry_run: bool = False
 
 
@@ -190,7 +208,7 @@ class ResourceOptions:
         return option_words(memory=self.memory, threads=self.threads, device=self.device)
 
 
-Source = JobSource | FinetuneSource | JoinSource
+Source = JobSource | FinetuneSource | PretrainSource | JoinSource
 Placement = Local | Managed | Lab | Simulation | Elastic
 
 

@@ -54,6 +54,15 @@ def clock(seconds: float) -> str:
     return f"{seconds:.3g} s" if seconds < 59.95 else stopwatch(seconds)
 
 
+def roughly(seconds: float) -> str:
+    """An expected time: ``"40 s"``, ``"3.5 min"``, ``"82 h"``."""
+    for unit, length_s in (("h", 3600), ("min", 60), ("s", 1)):
+        if seconds >= 1.5 * length_s:
+            number = seconds / length_s
+            return f"{number:.2g} {unit}" if number < 10 else f"{number:,.0f} {unit}"
+    return "1 s"
+
+
 def stopwatch(seconds: float) -> str:
     """The time that somebody has waited or will wait, in whole seconds: ``"12 s"``, ``"4:03"``, ``"2:03:04"``."""
     if seconds < 59.5:

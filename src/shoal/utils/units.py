@@ -33,6 +33,7 @@ _NUMBER = re.compile(
 )
 _DECIMAL = {"": ("", 1), "k": ("kilo", 10**3), "M": ("mega", 10**6), "G": ("giga", 10**9), "T": ("tera", 10**12)}
 _DECIMAL["P"] = ("peta", 10**15)
+_COUNTS = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9, "t": 10**12}
 _BINARY = {"Ki": ("kibi", 2**10), "Mi": ("mebi", 2**20), "Gi": ("gibi", 2**30), "Ti": ("tebi", 2**40)}
 _BINARY["Pi"] = ("pebi", 2**50)
 
@@ -247,6 +248,26 @@ flops = FLOPS.parse
 def byte_count(raw: object) -> int:
     """Bytes of ``"24 GiB"`` or ``"500 MB"``, rounded to a whole number."""
     return int(BYTES.parse(raw))
+
+
+def duration(text: str) -> float:
+    """As `seconds`, for the length of a run, where "m" can only mean minutes."""
+    return seconds(re.sub(r"m\s*$", "min", text))
+
+
+def whole_count(text: str) -> int:
+    """``"124M"``, ``"1.3B"``, ``"2e9"`` or ``"250,000"`` as a positive number.
+
+    Raises:
+        WrongValueError: it is none, or beyond any run.
+    """
+    found = _NUMBER.fullmatch(re.sub(r"(?<=\d)[,_](?=\d{3}(?!\d))", "", text))
+    if found is None or found[2].lower() not in _COUNTS:
+        raise WrongValueError("not a count", "write e.g. 500k, 124M or 1.3B")
+    number = round(Fraction(found[1]) * _COUNTS[found[2].lower()])
+    if not 1 <= number <= 1000 * _COUNTS["t"]:
+        raise WrongValueError("a count is from 1 to 1000T", "write e.g. 500k, 124M or 1.3B")
+    return number
 
 
 def share(raw: object) -> float:

@@ -17,6 +17,7 @@ from shoal.core.graph.layers import repeated
 from shoal.core.world import Peer
 from shoal.errors import Notice
 from shoal.job import Job
+from shoal.mixing.group_links import Sizes
 from shoal.runtime.elastic.decision import Decision, Role, decide
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.replicas.assignment import Assignment
@@ -65,6 +66,8 @@ class Worth:
         step_s: the time of one of their steps, whatever its progress and however many of the job's it covers.
         roles: of the members that can take part.
         method: how they train together.
+        sent_bytes: what each worker uploads for the progress of one step, and also downloads; None in a pool.
+        corpus_bytes: the tokens that the run trains on, if members get only their own shards.
         with_more: the size of a group with further cards like the last → its worth, up to the size beyond which one
             more friend does not help. None if that was not predicted.
         in_nf4: the same with quantised weights, if the host takes exact ones that a friend's card cannot hold.
@@ -80,6 +83,8 @@ class Worth:
     step_s: float | None = None
     roles: Mapping[Peer, Role] = field(default_factory=dict[Peer, Role])
     method: str
+    sent_bytes: float | None = None
+    corpus_bytes: int | None = None
     with_more: Mapping[int, float] | None = None
     in_nf4: Worth | None = None
 
@@ -254,8 +259,11 @@ def _as_replicas(prediction: Worth, replicas: Mapping[Peer, Arrangement], cluste
     alone, together = _decisions(replicas, cluster)
     assert alone.order is not None
     assert together.order is not None
+    choice = together.order.choice
+    sizes = Sizes(next(iter(replicas.values())).plan.blocks)
     return replace(
         prediction,
+        sent_bytes=choice.method.sent_bytes(sizes, len(choice.workers)) / (choice.stride * choice.progress),
         alone_s=alone.order.choice.cost_s,
         together_s=together.order.choice.cost_s,
         step_s=together.order.choice.step_s,

@@ -8,8 +8,9 @@ from itertools import groupby
 from shoal.analysis.predict.worth import Member, Worth
 from shoal.cluster.cards import LAUNCH_S, MAIN_BYTES, MOST_CARDS
 from shoal.cluster.cluster import OTHER_BELOW
+from shoal.runtime.elastic.decision import Role
 from shoal.runtime.preparation.holding import QUANTISED
-from shoal.utils.text import clock, plural
+from shoal.utils.text import clock, plural, size
 from shoal.utils.units import show_seconds
 
 CAVEAT = "predicted from published card speeds, not measured; without downloads, joins and evaluations"
@@ -26,6 +27,7 @@ def worth_lines(prediction: Worth, *, uplink: str, has_data: bool) -> list[str]:
     rows += _member_rows(prediction.members)
     rows.append(("together", f"on uplinks of {uplink}: {prediction.method}"))
     rows.append(("worth", _worth_text(prediction)))
+    rows += _traffic_rows(prediction)
     if prediction.with_more is not None and len(prediction.members) < MOST_CARDS:
         rows.append(("with more", _more_text(prediction.members[-1].card, prediction.with_more)))
     if prediction.in_nf4 is not None:
@@ -41,6 +43,18 @@ def _member_rows(members: Sequence[Member]) -> Iterator[tuple[str, str]]:
     for text, run in groupby(friends, _member_text):
         first, *others = run
         yield plural(1 + len(others), "friend") if others else first.name, text
+
+
+def _traffic_rows(prediction: Worth) -> Iterator[tuple[str, str]]:
+    """The bytes of the whole run, without the model that a newcomer is sent."""
+    workers = sum(role is Role.WORKER for role in prediction.roles.values())
+    if not prediction.sent_bytes or workers < 2:
+        return
+    yield "traffic", f"each member uploads and downloads {size(prediction.steps * prediction.sent_bytes)} of updates"
+    if prediction.corpus_bytes is not None:
+        each = prediction.corpus_bytes / workers
+        shards = f"a friend gets about {size(each)} of tokens, and the host uploads {size(each * (workers - 1))} in all"
+        yield "", f"unless the corpus is on the Hub, {shards}"
 
 
 def _more_text(card: str, worths: Mapping[int, float]) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -38,15 +38,22 @@ def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
             options=spec.finetune_words(),
             starts=not source.dry_run,
         )
+    return with_written_job(spec, settings, emit, command="finetune", dry_run=source.dry_run)
+
+
+def with_written_job(
+    spec: LaunchSpec, settings: Sequence[job_writing.Setting], emit: Emit, *, command: str, dry_run: bool
+) -> LaunchSpec:
+    """Write the job that `command` has chosen, and return the launch of its file."""
+    with phase(emit, "checking the job"):
         job = finetuning.chosen_job(settings)
         preview = Preview.of(job)
-    if source.dry_run:  # otherwise the run does it
-        with phase(emit, "checking the job"):
+        if dry_run:  # otherwise the run does it
             prepare.check_task(job)
-    file = job_writing.write_job(settings)
+    file = job_writing.write_job(settings, command)
     emit(JobWritten(file=file, settings=settings, preview=preview))
     resources = spec.resources
-    if not is_hosted and resources.workers is None:
+    if not isinstance(spec.placement, Elastic) and resources.workers is None:
         resources = replace(resources, workers=finetuning.default_workers(settings))
     return replace(spec, source=JobSource(path=file), resources=resources, overrides=(), steps=None)
 
@@ -60,6 +67,11 @@ def _overrides_of(source: FinetuneSource, steps: int | None) -> list[str]:
         "data.system": source.system,
         **_reward_settings(source.rewards),
     }
+    return as_overrides(values)
+
+
+def as_overrides(values: Mapping[str, Any]) -> list[str]:
+    """Those of the `values` of job keys that are given, as for ``--set``."""
     return [f"{key}={toml.inline(value)}" for key, value in values.items() if value is not None]
 
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
+from typing import Any
 
 from shoal.core import loading, resolution
 from shoal.core.checks import with_checked_model
@@ -87,12 +88,8 @@ def choose(
     model_kinds.check_path(model)
     if trains:
         warn_of_unusable_gpus()
-    name = "private" if private else _name_of(data[0])  # members see it
-    tables = {"name": name, "model": {"pretrained": model}, "data": {"files": list(data)}}
-    given = Source.parse(toml.dumps(tables), file="", overrides=overrides)
-    if given.value(("data", "files")) != list(data):
-        raise UserError("it would replace DATA", key="data.files", hint="name the files as DATA instead")
-    draft = Draft(replace(given, lines={}))
+    name = "private" if private else name_of(data[0], "finetune")  # members see it
+    draft = draft_for({"name": name, "model": {"pretrained": model}}, data, overrides)
     if private:
         draft.default("data.private", True, "each member trains on its own data, and sends only updates")
         if draft.source.value(("data", "private")) is not True:
@@ -101,7 +98,7 @@ def choose(
         draft.default("model.adapt.name", "lora", "its settings are given")
     as_typed = draft.any_job()
     with warnings.catch_warnings(action="ignore", category=Notice):  # the run shows them
-        stored_jobs = _stored_jobs(as_typed, resumed_in, hosted=shares_data or private)
+        stored_jobs = stored_jobs_of(as_typed, resumed_in, hosted=shares_data or private)
     stored = next(iter(stored_jobs), None)
     class_names = {**choose_files(draft, as_typed, stored_jobs), **class_names}
     with warnings.catch_warnings():
@@ -144,16 +141,28 @@ def choose(
     return draft.settings()
 
 
-def _name_of(path: str) -> str:
+def draft_for(tables: Mapping[str, Any], data: Sequence[str], overrides: Sequence[str]) -> Draft:
+    """The job with these `tables` and data files, under the user's `overrides`.
+
+    Raises:
+        UserError: an override is malformed, or replaces the data.
+    """
+    given = Source.parse(toml.dumps({**tables, "data": {"files": list(data)}}), file="", overrides=overrides)
+    if given.value(("data", "files")) != list(data):
+        raise UserError("it would replace DATA", key="data.files", hint="name the files as DATA instead")
+    return Draft(replace(given, lines={}))
+
+
+def name_of(path: str, fallback: str) -> str:
     """A job's name from that of its data."""
     if (dataset := dataset_names.parse(path)) is not None:
         name = dataset.short
     else:
         name = Path(re.split(r"[*?]", path)[0] or ".").resolve().name.partition(".")[0]
-    return re.sub(r"[^A-Za-z0-9_-]+", "-", name).strip("-_")[:60] or "finetune"
+    return re.sub(r"[^A-Za-z0-9_-]+", "-", name).strip("-_")[:60] or fallback
 
 
-def _stored_jobs(job: Job, runs: Path | None, *, hosted: bool) -> list[Job]:
+def stored_jobs_of(job: Job, runs: Path | None, *, hosted: bool) -> list[Job]:
     """Those of the runs of this name, the newest first."""
     if runs is None:
         return []

@@ -1,4 +1,4 @@
-"""Writes the settings that ``shoal finetune`` has chosen as a job file, with the reason for each value."""
+"""Writes the settings that a command has chosen as a job file, with the reason for each value."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ class Setting:
     reason: str = ""
 
 
-def job_text(settings: Sequence[Setting]) -> str:
+def job_text(settings: Sequence[Setting], command: str = "finetune") -> str:
     """The job file, with each reason as a comment."""
-    lines = ["# Written by `shoal finetune`. To change a value, edit it and run `shoal train` on this file."]
+    lines = [f"# Written by `shoal {command}`. To change a value, edit it and run `shoal train` on this file."]
     tables = dict.fromkeys(["", *(setting.key.partition(".")[0] for setting in settings if "." in setting.key)])
     for table in tables:
         if table:
@@ -40,14 +40,14 @@ def job_text(settings: Sequence[Setting]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def write_job(settings: Sequence[Setting]) -> Path:
+def write_job(settings: Sequence[Setting], command: str = "finetune") -> Path:
     """Write the job file into the working folder, named after the job. A file of that name is kept. If it has other
     values, and not only other comments, the new one gets a number.
 
     Raises:
         UserError: the folder cannot be written.
     """
-    text = job_text(settings)
+    text = job_text(settings, command)
     name = next(setting.value for setting in settings if setting.key == "name")
     for number in itertools.count(1):
         path = Path(f"{name}.toml" if number == 1 else f"{name}-{number}.toml")

@@ -1,0 +1,1 @@
+"""Chooses the job of ``shoal pretrain``: the scaling rules, the tokenizer, and the settings that follow from them."""

@@ -1,0 +1,249 @@
+"""Chooses a pretraining job for a corpus, with the reason for each value."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from shoal.core import loading, prompts
+from shoal.data.shards import Survey, survey
+from shoal.errors import Notice, UserError
+from shoal.job import Job
+from shoal.job.paths import absolute
+from shoal.runtime.preparation.choices.corpus import choose_corpus, has_ready_tokens
+from shoal.runtime.preparation.choices.draft import Draft, with_value
+from shoal.runtime.preparation.devices import warn_of_unusable_gpus
+from shoal.runtime.preparation.finetuning import draft_for, name_of, stored_jobs_of
+from shoal.runtime.preparation.job_writing import Setting
+from shoal.runtime.preparation.pretraining import dial as dials
+from shoal.runtime.preparation.pretraining import scaling
+from shoal.runtime.preparation.pretraining.dial import Dial, StepTime
+from shoal.runtime.preparation.pretraining.scaling import Recipe, Shape
+from shoal.runtime.preparation.pretraining.settings import (
+    FACTORY,
+    SHAPE_KEYS,
+    recipe_for,
+    set_model,
+    set_training,
+)
+from shoal.runtime.preparation.pretraining.tokenizers import trained_tokenizer
+from shoal.utils import progress
+from shoal.utils.text import count
+
+MOST_PASSES = 4
+"""Up to here, repeated text is almost as good as new text (Muennighoff et al., 2023)."""
+BYTES_PER_TOKEN = 3.0
+"""Assumed until there is a tokenizer."""
+SIZE_TOLERANCE = 1.15
+EVALUATIONS = 10
+"""The most of a run."""
+EVALUATED_TOKENS = 2**18
+SAMPLE_TOKENS = 48
+_AS_RESUMED = "as in the run that is resumed"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Choice:
+    """The settings of a job, and the expected time of its whole run; None if the run is resumed."""
+
+    settings: list[Setting]
+    seconds: float | None
+
+
+def choose(
+    data: Sequence[str],
+    overrides: Sequence[str],
+    dial: Dial,
+    step_time: StepTime,
+    *,
+    runs: Path,
+    hosted: bool = False,
+    resume: bool = False,
+) -> Choice:
+    """The job that trains a new model on `data`. Paths are relative to the working folder.
+
+    Args:
+        overrides: ``"optimizer.lr=1e-3"``, as given to ``--set``. The other values adapt to them.
+        runs: the folder of runs, which also keeps trained tokenizers.
+        resume: a stored run of this data keeps its model and its length, whatever the machine's speed is today.
+
+    Warns:
+        Notice: the corpus is too small for the run.
+
+    Raises:
+        UserError: the data, the dial or an override cannot be used.
+    """
+    warn_of_unusable_gpus()
+    draft = draft_for({"name": name_of(data[0], "pretrain")}, data, overrides)
+    if draft.has("model.pretrained"):
+        raise UserError("pretraining begins with random weights", key="model.pretrained", hint="use `shoal finetune`")
+    with warnings.catch_warnings(action="ignore", category=Notice):  # the run shows those that hold
+        stored_jobs = stored_jobs_of(draft.any_job(), runs if resume else None, hosted=hosted)
+        choose_corpus(draft, stored_jobs)
+        resumed = next((stored for stored in stored_jobs if _continues(draft.job(), dial, stored)), None)
+    seconds = None
+    if resumed is None:
+        recipe, seconds = _new_recipe(draft, dial, step_time, runs)
+    else:
+        recipe = _resumed_recipe(draft, dial, resumed)
+    set_model(draft, recipe.shape)
+    set_training(draft, recipe)
+    passes = recipe.steps * recipe.batch / _windows(draft, recipe.window)
+    _set_evaluations(draft, recipe, passes)
+    if passes > 1.01 and resumed is None:
+        warnings.warn(_repetition_text(recipe.tokens, passes), Notice, stacklevel=2)
+    draft.job()  # checks the chosen values against the given ones
+    return Choice(settings=draft.settings(), seconds=seconds)
+
+
+def _new_recipe(draft: Draft, dial: Dial, step_time: StepTime, runs: Path) -> tuple[Recipe, float]:
+    """The recipe and its time. The tokenizer is set in `draft`."""
+    corpus = _survey(draft.job())
+    vocab = _vocab(draft.job()) if draft.has("data.tokenizer") else None
+    if vocab is None and has_ready_tokens(draft.job()):
+        hint = "name the one that has made them, such as --tokenizer openai-community/gpt2"
+        raise UserError("DATA holds tokens already, so no tokenizer can be trained", key="--tokenizer", hint=hint)
+    epochs = draft.job().run.epochs
+    has_length = dial.tokens is not None or draft.has("run.steps", "run.epochs")
+    corpus_tokens = corpus.bytes / BYTES_PER_TOKEN
+    time_s = None if dial.parameters else dial.time_s or dials.DEFAULT_TIME_S
+    parameters: float | None = dial.parameters
+    if time_s is not None:
+        tokens = dial.tokens or (round(epochs * corpus_tokens) if epochs else None)
+        with progress.activity("finding the size that fits the time"):
+            parameters = dials.parameters_for(time_s, draft, step_time, vocab=vocab, tokens=tokens)
+        if dial.time_s is None and not has_length:
+            most_tokens = MOST_PASSES * corpus_tokens
+            suited = dials.largest_size(lambda size: scaling.tokens_for(scaling.shape_for(size, vocab)) <= most_tokens)
+            time_s = time_s if parameters <= suited else None
+            parameters = min(parameters, suited)
+    assert parameters is not None
+    if vocab is None:
+        with progress.activity("training a tokenizer"):
+            folder = trained_tokenizer(corpus, scaling.vocabulary_for(parameters), runs)
+        draft.default("data.tokenizer", folder.as_posix(), "byte-level BPE, trained on a sample of the corpus")
+        vocab = _vocab(draft.job())
+    shape = scaling.shape_for(parameters, vocab)
+    if dial.parameters is not None and shape.parameters > SIZE_TOLERANCE * dial.parameters:
+        problem = f"with a tokenizer of {vocab:,} entries, the smallest model has {count(shape.parameters)} parameters"
+        raise UserError(problem, key="--size", value=count(dial.parameters), hint="raise it, or leave out --tokenizer")
+    recipe = _with_length(draft, shape, dial)
+    with progress.activity("timing a step"):
+        step_s = step_time(draft, recipe)
+    if time_s is not None and not has_length:
+        recipe = dials.filling(time_s, recipe, step_s)
+    return recipe, dials.run_seconds(recipe.steps, step_s)
+
+
+def _with_length(draft: Draft, shape: Shape, dial: Dial) -> Recipe:
+    """The recipe for `shape`, with a window that the corpus fills and the length that the user has given."""
+    window = _fitting_window(draft, recipe_for(draft, shape).window)
+    draft.default("data.sequence", window, "tokens in a window of text")
+    epochs = draft.job().run.epochs
+    tokens = epochs * window * _windows(draft, window) if epochs else dial.tokens
+    return recipe_for(draft, shape, tokens)
+
+
+def _fitting_window(draft: Draft, window: int) -> int:
+    """The longest window up to `window` that both the training and the held-out text fill."""
+    while not draft.has("data.sequence") and window > scaling.SHORTEST_WINDOW:
+        try:
+            _windows(draft, window)
+            break
+        except UserError as error:
+            if error.key not in ("data.sequence", "data.held_out", "data.validation"):
+                raise
+            window //= 2
+    return window
+
+
+def _continues(job: Job, dial: Dial, stored: Job) -> bool:
+    """Whether `stored` is a run of this command on the same files, and of the size that is asked for."""
+    has_same_files = absolute(job.data.files, job.base) == absolute(stored.data.files, stored.base)
+    shape = _stored_shape(stored)
+    if shape is None or not has_same_files:
+        return False
+    asked = dial.parameters and recipe_for(Draft(job.source), scaling.shape_for(dial.parameters, shape.vocab)).shape
+    return not asked or 1 / SIZE_TOLERANCE < shape.parameters / asked.parameters < SIZE_TOLERANCE
+
+
+def _stored_shape(stored: Job) -> Shape | None:
+    """None if another command has written the job."""
+    dimensions = {field: stored.model.args.get(key.rpartition(".")[2], 0) for field, key in SHAPE_KEYS.items()}
+    if stored.model.factory != FACTORY or not all(dimensions.values()):
+        return None
+    return Shape(vocab=_vocab(stored), **dimensions)
+
+
+def _resumed_recipe(draft: Draft, dial: Dial, stored: Job) -> Recipe:
+    """The recipe of `stored`, whose settings are set in `draft`. Only a length that the user gives replaces its own."""
+    shape = _stored_shape(stored)
+    assert shape is not None
+    draft.default("data.tokenizer", _relative(stored.data.tokenizer, stored.base), _AS_RESUMED)
+    draft.default("data.sequence", stored.data.sequence, _AS_RESUMED)
+    if stored.batch.adjustable and not draft.has("batch.size"):
+        draft.default("batch.adjustable", True, _AS_RESUMED)
+    draft.default("batch.size", stored.batch.size, _AS_RESUMED)
+    for table, values in stored.model_dump(include={"optimizer", "schedule"}, exclude_none=True).items():
+        for name, value in values.items():
+            draft.default(f"{table}.{name}", value, _AS_RESUMED)
+    tokens = dial.tokens or stored.run.steps * stored.batch.size * stored.data.sequence
+    return _with_length(draft, shape, replace(dial, tokens=tokens))
+
+
+def _relative(name: str, base: Path) -> str:
+    """A stored path as it is found from the working folder; any other name as it is."""
+    path = (base / name).resolve()
+    if name == "bytes" or not path.exists():
+        return name
+    return (path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path).as_posix()
+
+
+def _set_evaluations(draft: Draft, recipe: Recipe, passes: float) -> None:
+    """Evaluations take about `EVALUATION_SHARE` of the time. A forward pass is a third of a step."""
+    draft.default("run.sample", SAMPLE_TOKENS, "tokens of a sample")
+    job = draft.job()
+    with warnings.catch_warnings(action="ignore", category=Notice):
+        held_out = len(loading.load_corpus(job).held_out)
+    if not held_out:
+        return
+    windows = min(held_out, max(1, EVALUATED_TOKENS // recipe.window))
+    affordable = int(3 * dials.EVALUATION_SHARE * recipe.steps * recipe.batch / windows) - 1
+    period = math.ceil(recipe.steps / max(1, min(EVALUATIONS, affordable)))
+    draft.default("run.eval_every", period, "steps between evaluations")
+    draft.default("run.eval_batches", math.ceil(windows / job.batch.micro), "micro-batches of held-out text")
+    if passes > MOST_PASSES:
+        draft.default("run.keep_best", True, "the model may overfit, so the lowest held-out loss is kept and used")
+
+
+def _repetition_text(tokens: int, passes: float) -> str:
+    repetition = f"the run reads its {count(tokens / passes)} tokens {passes:.3g} times"
+    if passes <= MOST_PASSES:
+        return f"the corpus is small: {repetition}; more text would allow a better model"
+    return f"the corpus is too small: {repetition}, and the model may overfit; add text, or lower --size or --time"
+
+
+def _survey(job: Job) -> Survey:
+    data = job.data
+    with warnings.catch_warnings(action="ignore", category=Notice):
+        return survey(
+            data.files,
+            job.base,
+            validation=data.validation,
+            fields=data.fields,
+            encoding=data.encoding,
+            held_out=data.held_out,
+        )
+
+
+def _vocab(job: Job) -> int:
+    return prompts.tokenizer_of(job).vocab
+
+
+def _windows(draft: Draft, window: int) -> int:
+    """The training windows of the corpus."""
+    with warnings.catch_warnings(action="ignore", category=Notice):
+        return len(loading.load_corpus(Draft(with_value(draft.source, "data.sequence", window)).job()).train)

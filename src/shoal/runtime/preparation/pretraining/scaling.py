@@ -1,0 +1,169 @@
+"""The scaling rules of pretraining: from a number of parameters to a shape, a length, a batch and learning rates.
+
+From about 100 M parameters on they follow nanochat (commit 92d63d4). The rules for smaller models, and AdamW's
+settings, come from trials with miniatures. docs/pretraining.md lists them.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from itertools import chain
+
+SMALLEST = 50_000
+LARGEST = 30_000_000_000
+"""The parameters of a model whose shape can be chosen."""
+
+REFERENCE_PARAMETERS = 135e6
+REFERENCE_WIDTH = 768
+REFERENCE_TOKENS = 1.32e9
+REFERENCE_BATCH = 2**19
+"""nanochat's model of depth 12, on which its settings were tuned. The batch is in tokens."""
+
+SMALLEST_VOCABULARY = 512
+LARGEST_VOCABULARY = 32_768
+SHORTEST_WINDOW = 128
+LONGEST_WINDOW = 2048
+WIDTH_PER_LAYER = 64
+FEWEST_LAYERS = 2
+GATED_WIDTH = 8 / 3
+"""Of the MLP, over the model's width. It then has as many parameters as an ungated one of four times the width."""
+ALIGNMENT = 32
+"""Of all widths. llama.cpp quantises rows in blocks of this size."""
+TOKENS_PER_PARAMETER = 12
+"""For each parameter of the blocks and the head."""
+LONG_RUN_EXPONENT = 0.383
+SHORT_RUN_EXPONENT = 0.8
+"""The batch grows with the tokens to these powers, above and below the reference. A short run needs enough steps."""
+RATE = 0.1
+"""The learning rate times the root of the width, at the reference."""
+SHORT_RUN_RATE_EXPONENT = -0.075
+SHORTEST_TRIAL = 500_000
+"""Tokens. A shorter run gets no higher rate."""
+EMBEDDING_FACTOR = 14.0
+HEAD_FACTOR = 2.0
+BETAS = (0.65, 0.96)
+WEIGHT_DECAY = 0.1
+WARMUP_SHARE = 0.02
+LONGEST_WARMUP = 40
+DECAY_SHARE = 0.65
+FLOOR = 0.05
+
+_WIDTHS = tuple(chain(range(32, 256, 32), range(256, 768, 64), range(768, 16_384, 128)))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Shape:
+    """The dimensions of a Qwen3 model with as many key heads as query heads."""
+
+    vocab: int
+    layers: int
+    width: int
+    head_width: int
+    mlp_width: int
+
+    @property
+    def heads(self) -> int:
+        return max(1, self.width // self.head_width)
+
+    @property
+    def matrix_parameters(self) -> int:
+        """Those of the blocks' matrices and the head, which take part in matrix products."""
+        block = self.width * (4 * self.heads * self.head_width + 3 * self.mlp_width)
+        return self.layers * block + self.vocab * self.width
+
+    @property
+    def parameters(self) -> int:
+        norms = self.layers * 2 * (self.width + self.head_width) + self.width
+        return self.matrix_parameters + self.vocab * self.width + norms
+
+    def flops_per_token(self, window: int) -> float:
+        """Of a forward and a backward pass. Causal attention reads half of the `window` on average."""
+        return 6.0 * (self.matrix_parameters + self.layers * self.heads * self.head_width * window)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Recipe:
+    """A model with the length of its training. `window` is in tokens, and `batch` in windows."""
+
+    shape: Shape
+    window: int
+    batch: int
+    steps: int
+
+    @property
+    def tokens_per_step(self) -> int:
+        return self.batch * self.window
+
+    @property
+    def tokens(self) -> int:
+        return self.steps * self.tokens_per_step
+
+    @property
+    def flops_per_step(self) -> float:
+        return self.tokens_per_step * self.shape.flops_per_token(self.window)
+
+    @property
+    def learning_rate(self) -> float:
+        """That of the hidden matrices. It is higher for a shorter run or a larger batch than the reference's."""
+        length_factor = min(1.0, max(SHORTEST_TRIAL, self.tokens) / REFERENCE_TOKENS) ** SHORT_RUN_RATE_EXPONENT
+        batch_factor = math.sqrt(max(1.0, self.tokens_per_step / REFERENCE_BATCH))
+        return float(f"{RATE * length_factor * batch_factor / math.sqrt(self.shape.width):.2g}")
+
+    @property
+    def warmup(self) -> int:
+        return min(LONGEST_WARMUP, int(WARMUP_SHARE * self.steps))
+
+
+def vocabulary_for(parameters: float) -> int:
+    """The size of the tokenizer, with which the embedding and the head have about a third of the parameters."""
+    wanted = LARGEST_VOCABULARY * (parameters / REFERENCE_PARAMETERS) ** (2 / 3)
+    return _power_of_two(wanted, SMALLEST_VOCABULARY, LARGEST_VOCABULARY)
+
+
+def shape_for(parameters: float, vocab: int | None = None) -> Shape:
+    """The shape with about so many parameters; the smallest one if the vocabulary alone needs more.
+
+    The width comes from the usual ratio to the depth. The number of layers, and then the MLP, make up the difference.
+    """
+    vocab = vocab or vocabulary_for(parameters)
+    usual_shapes = (_usual_shape(width, vocab) for width in _WIDTHS)
+    usual = min(usual_shapes, key=lambda shape: abs(math.log(shape.parameters / parameters)))
+    outer = replace(usual, layers=0).parameters
+    layers = max(FEWEST_LAYERS, round(usual.layers * (parameters - outer) / (usual.parameters - outer)))
+    missing = parameters - replace(usual, layers=layers).parameters
+    mlp_width = usual.mlp_width + missing / (3 * layers * usual.width)
+    return replace(usual, layers=layers, mlp_width=_aligned(max(usual.width, mlp_width)))
+
+
+def window_for(shape: Shape) -> int:
+    """It grows with the width, so that attention keeps its share of the computation."""
+    return _power_of_two(LONGEST_WINDOW * shape.width / REFERENCE_WIDTH, SHORTEST_WINDOW, LONGEST_WINDOW)
+
+
+def tokens_for(shape: Shape) -> int:
+    """The length of training with which this shape is the best use of its computation."""
+    return TOKENS_PER_PARAMETER * shape.matrix_parameters
+
+
+def batch_for(tokens: float, window: int) -> int:
+    """The windows of a step in a run of so many `tokens`."""
+    ratio = tokens / REFERENCE_TOKENS
+    wanted = REFERENCE_BATCH * ratio ** (LONG_RUN_EXPONENT if ratio > 1 else SHORT_RUN_EXPONENT)
+    return _power_of_two(wanted / window, 1, 2**16)
+
+
+def _usual_shape(width: int, vocab: int) -> Shape:
+    head_width = 128 if width >= REFERENCE_WIDTH else 64 if width >= 256 else 32
+    layers = max(FEWEST_LAYERS, math.ceil(width / WIDTH_PER_LAYER))
+    mlp_width = _aligned(GATED_WIDTH * width)
+    return Shape(vocab=vocab, layers=layers, width=width, head_width=head_width, mlp_width=mlp_width)
+
+
+def _aligned(width: float) -> int:
+    return ALIGNMENT * round(width / ALIGNMENT)
+
+
+def _power_of_two(wanted: float, least: int, most: int) -> int:
+    """The nearest one within the bounds."""
+    return min(most, max(least, 2 ** round(math.log2(max(1.0, wanted)))))

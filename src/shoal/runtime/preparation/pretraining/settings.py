@@ -1,0 +1,93 @@
+"""Translates between a recipe of the scaling rules and the keys of a job."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from shoal.job import Job
+from shoal.runtime.preparation.choices.draft import Draft
+from shoal.runtime.preparation.pretraining import scaling
+from shoal.runtime.preparation.pretraining.scaling import Recipe, Shape
+from shoal.utils import toml
+from shoal.utils.files import Source
+from shoal.utils.text import count
+
+FACTORY = "shoal.models.pretraining:qwen3"
+SHAPE_KEYS = {
+    "layers": "model.args.num_hidden_layers",
+    "width": "model.args.hidden_size",
+    "head_width": "model.args.head_dim",
+    "mlp_width": "model.args.intermediate_size",
+}
+"""Field of `Shape` → its key."""
+FEWEST_PROGRESS_LINES = 20
+TOKENS_PER_LINE = 2**18
+"""Of progress, unless one step has more."""
+
+
+def recipe_for(given: Draft, shape: Shape, tokens: float | None = None) -> Recipe:
+    """The recipe for `shape` and `tokens` (default: those that suit it), with whatever `given` has set already."""
+    own = {field: number for field, key in SHAPE_KEYS.items() if (number := _number(given, key))}
+    shape = replace(shape, **own)
+    window = _number(given, "data.sequence") or scaling.window_for(shape)
+    tokens = tokens or scaling.tokens_for(shape)
+    batch = _number(given, "batch.size") or scaling.batch_for(tokens, window)
+    batch = max(batch, _number(given, "batch.micro") or 1)
+    steps = _number(given, "run.steps") or max(1, math.floor(tokens / (batch * window)))
+    return Recipe(shape=shape, window=window, batch=batch, steps=steps)
+
+
+def set_model(draft: Draft, shape: Shape) -> None:
+    draft.default("model.factory", FACTORY, f"Qwen3 with {count(shape.parameters)} parameters, from random weights")
+    draft.default(SHAPE_KEYS["layers"], shape.layers, f"about one layer for each {scaling.WIDTH_PER_LAYER} of width")
+    draft.default(SHAPE_KEYS["width"], shape.width, "the width")
+    draft.default(SHAPE_KEYS["mlp_width"], shape.mlp_width, "the MLP's width, which completes the size")
+    draft.default(SHAPE_KEYS["head_width"], shape.head_width, "the width of an attention head")
+    draft.default("model.args.num_attention_heads", shape.heads, "they share the width")
+    heads = _number(draft, "model.args.num_attention_heads")
+    draft.default("model.args.num_key_value_heads", heads, "one for each query head")
+    draft.default("model.kernels", "fused", "faster operators that need less memory")
+
+
+def set_training(draft: Draft, recipe: Recipe) -> None:
+    per_parameter = recipe.tokens / recipe.shape.matrix_parameters
+    length = f"{count(recipe.tokens)} tokens, {per_parameter:.3g} for each parameter of the blocks and the head"
+    if not draft.has("batch.size"):
+        draft.default("batch.adjustable", True, "a group of friends may take more at once; false keeps the size")
+    draft.default("data.sequence", recipe.window, "tokens in a window of text")
+    draft.default("batch.size", recipe.batch, f"windows: {count(recipe.tokens_per_step)} tokens per step")
+    draft.default("run.steps", recipe.steps, length)
+    draft.default("optimizer.name", "muon", "for the hidden matrices; AdamW trains the other parameters")
+    if draft.source.value(("optimizer", "name")) == "muon":
+        draft.default("optimizer.lr", recipe.learning_rate, "it falls with the root of the width")
+        draft.default("optimizer.embedding_factor", scaling.EMBEDDING_FACTOR, "the embedding's rate over that")
+        draft.default("optimizer.head_factor", scaling.HEAD_FACTOR, "the head's rate over that")
+        draft.default("optimizer.betas", list(scaling.BETAS), "of AdamW")
+    draft.default("optimizer.weight_decay", scaling.WEIGHT_DECAY, "of the matrices")
+    draft.default("schedule.name", "linear", "the rates fall in a straight line")
+    draft.default("schedule.decay", scaling.DECAY_SHARE, "over this share of the steps, at the end")
+    draft.default("schedule.warmup", recipe.warmup, "steps")
+    draft.default("schedule.floor", scaling.FLOOR, "the share of the rates that is left at the end")
+    log_every = min(recipe.steps // FEWEST_PROGRESS_LINES, TOKENS_PER_LINE // recipe.tokens_per_step)
+    draft.default("run.log_every", max(1, log_every), "steps between progress lines")
+
+
+def stand_in(given: Draft, recipe: Recipe) -> Job:
+    """A job whose steps cost as much as those of `recipe`, but which needs neither a corpus nor a tokenizer.
+
+    Args:
+        given: the user's settings. Those of the data are ignored.
+    """
+    tables = {name: table for name, table in given.source.raw.items() if name != "data"}
+    draft = Draft(Source.parse(toml.dumps({"name": "stand-in", **tables}), file=""))
+    draft.default("model.args.vocab", recipe.shape.vocab, "")
+    set_model(draft, recipe.shape)
+    set_training(draft, recipe)
+    return draft.job()
+
+
+def _number(draft: Draft, key: str) -> int | None:
+    """The positive whole number that `key` has. The job's validation reports any other value."""
+    value = draft.source.value(tuple(key.split(".")))
+    return value if isinstance(value, int) and value > 0 else None
