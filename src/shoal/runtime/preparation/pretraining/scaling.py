@@ -25,6 +25,8 @@ LARGEST_VOCABULARY = 32_768
 SHORTEST_WINDOW = 128
 LONGEST_WINDOW = 2048
 WIDTH_PER_LAYER = 64
+NARROW = 512
+"""Below this width, a model has one layer more."""
 FEWEST_LAYERS = 2
 GATED_WIDTH = 8 / 3
 """Of the MLP, over the model's width. It then has as many parameters as an ungated one of four times the width."""
@@ -49,6 +51,7 @@ LONGEST_WARMUP = 40
 DECAY_SHARE = 0.65
 FLOOR = 0.05
 
+_SIZE_WEIGHT = 5.0
 _WIDTHS = tuple(chain(range(32, 256, 32), range(256, 768, 64), range(768, 16_384, 128)))
 
 
@@ -122,18 +125,19 @@ def vocabulary_for(parameters: float) -> int:
 
 
 def shape_for(parameters: float, vocab: int | None = None) -> Shape:
-    """The shape with about so many parameters; the smallest one if the vocabulary alone needs more.
+    """The shape with about so many parameters whose depth and MLP are nearest to the usual ones for its width.
 
-    The width comes from the usual ratio to the depth. The number of layers, and then the MLP, make up the difference.
+    It is the smallest shape if the vocabulary alone needs more.
     """
     vocab = vocab or vocabulary_for(parameters)
-    usual_shapes = (_usual_shape(width, vocab) for width in _WIDTHS)
-    usual = min(usual_shapes, key=lambda shape: abs(math.log(shape.parameters / parameters)))
-    outer = replace(usual, layers=0).parameters
-    layers = max(FEWEST_LAYERS, round(usual.layers * (parameters - outer) / (usual.parameters - outer)))
-    missing = parameters - replace(usual, layers=layers).parameters
-    mlp_width = usual.mlp_width + missing / (3 * layers * usual.width)
-    return replace(usual, layers=layers, mlp_width=_aligned(max(usual.width, mlp_width)))
+    usual_shapes = [_usual_shape(width, vocab) for width in _WIDTHS]
+
+    def distortion(usual: Shape) -> float:
+        shape = _resized(usual, parameters)
+        size = _SIZE_WEIGHT * _distance(shape.parameters, parameters)
+        return size + _distance(shape.layers, usual.layers) + _distance(shape.mlp_width, usual.mlp_width)
+
+    return _resized(min(usual_shapes, key=distortion), parameters)
 
 
 def window_for(shape: Shape) -> int:
@@ -155,9 +159,22 @@ def batch_for(tokens: float, window: int) -> int:
 
 def _usual_shape(width: int, vocab: int) -> Shape:
     head_width = 128 if width >= REFERENCE_WIDTH else 64 if width >= 256 else 32
-    layers = max(FEWEST_LAYERS, math.ceil(width / WIDTH_PER_LAYER))
+    layers = math.ceil(width / WIDTH_PER_LAYER) + (width < NARROW)
     mlp_width = _aligned(GATED_WIDTH * width)
     return Shape(vocab=vocab, layers=layers, width=width, head_width=head_width, mlp_width=mlp_width)
+
+
+def _resized(usual: Shape, parameters: float) -> Shape:
+    """`usual` with about so many parameters: the number of layers, and then the MLP, make up the difference."""
+    outer = replace(usual, layers=0).parameters
+    layers = max(FEWEST_LAYERS, round(usual.layers * (parameters - outer) / (usual.parameters - outer)))
+    missing = parameters - replace(usual, layers=layers).parameters
+    mlp_width = usual.mlp_width + missing / (3 * layers * usual.width)
+    return replace(usual, layers=layers, mlp_width=_aligned(max(usual.width, mlp_width)))
+
+
+def _distance(one: float, other: float) -> float:
+    return abs(math.log(one / other))
 
 
 def _aligned(width: float) -> int:

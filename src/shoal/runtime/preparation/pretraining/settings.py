@@ -40,7 +40,7 @@ def recipe_for(given: Draft, shape: Shape, tokens: float | None = None) -> Recip
 
 def set_model(draft: Draft, shape: Shape) -> None:
     draft.default("model.factory", FACTORY, f"Qwen3 with {count(shape.parameters)} parameters, from random weights")
-    draft.default(SHAPE_KEYS["layers"], shape.layers, f"about one layer for each {scaling.WIDTH_PER_LAYER} of width")
+    draft.default(SHAPE_KEYS["layers"], shape.layers, "the depth, which grows with the width")
     draft.default(SHAPE_KEYS["width"], shape.width, "the width")
     draft.default(SHAPE_KEYS["mlp_width"], shape.mlp_width, "the MLP's width, which completes the size")
     draft.default(SHAPE_KEYS["head_width"], shape.head_width, "the width of an attention head")
