@@ -213,6 +213,19 @@ class HuggingFace:
     def decode(self, tokens: Sequence[int]) -> str:
         return self._inner.decode(list(tokens), skip_special_tokens=False)
 
+    @cached_property
+    def special_ids(self) -> frozenset[int]:
+        """Those of the tokens that stand for no text."""
+        added = (
+            self.transformers.added_tokens_decoder if self._inner is None else self._inner.get_added_tokens_decoder()
+        )
+        return frozenset([*self.begin, *self.end, *(number for number, token in added.items() if token.special)])
+
+    def spelling(self, token: int) -> str:
+        """The token's entry in the vocabulary; empty if it has none."""
+        find = self.transformers.convert_ids_to_tokens if self._inner is None else self._inner.id_to_token
+        return find(token) or ""
+
     def _framed(self, text: str) -> list[int]:
         """The ids with the special tokens that the tokenizer adds."""
         return self._encoding(text, special=True).ids
