@@ -25,15 +25,24 @@ from shoal.runtime.preparation.holding import FROZEN, Holder, kernel_hints, this
 from shoal.runtime.preparation.slots import Slot
 from shoal.tasks import Task
 from shoal.tasks._families import Policy
+from shoal.tasks.causal_lm import CausalLM
 from shoal.utils import added_tokens, toml
 from shoal.utils.text import count
 
 SMALL_MODEL = 150e6
 """A model with fewer parameters trains all of them, if that is usual for its task."""
+NEW_MODEL_RATE = 0.4
+"""The learning rate times the width, for all weights of an export of ``shoal pretrain``. Its weights are larger than
+those of most published models. At a width of 96, a tenth of it left six times the loss. No wider one was tried."""
 
 
 def has_same_model(job: Job, stored: Job) -> bool:
     return Path(job.model.pretrained or "").name == Path(stored.model.pretrained or "").name
+
+
+def _is_new_language_model(job: Job, task: Task) -> bool:
+    """Whether the job goes on with an export of ``shoal pretrain``, whose head may never have seen an answer end."""
+    return isinstance(task, CausalLM) and bool(published.configuration(job).get(published.FROM_SCRATCH))
 
 
 def choose_adapter(draft: Draft, task: Task, base: Any, resumed: Job | None, *, shares_data: bool) -> None:
@@ -45,6 +54,8 @@ def choose_adapter(draft: Draft, task: Task, base: Any, resumed: Job | None, *, 
             draft.default("model.adapt.name", "none", f"{count(parameters - frozen)} of {amount} are not frozen")
         if task.defaults.small_models_whole and parameters < SMALL_MODEL and not shares_data:
             draft.default("model.adapt.name", "none", f"all {amount} are trained")
+        if parameters < SMALL_MODEL and _is_new_language_model(draft.job(), task):
+            draft.default("model.adapt.name", "none", f"all {amount} of a small, newly pretrained model are trained")
         draft.default("model.adapt.name", "lora", f"the {amount} stay frozen")
         if draft.job().model.adapt.name == "lora":
             draft.default("model.adapt.rank", task.defaults.rank, "raise it if the model underfits")
@@ -64,6 +75,9 @@ def choose_learning_rate(draft: Draft, task: Task, model: Any, stored_jobs: Sequ
     lora = job.model.adapt.name == "lora"
     width = getattr(model.config.get_text_config(), "hidden_size", None)
     rate, reason = task.learning_rate(width if isinstance(width, int) else None, adapter=lora)
+    if not lora and isinstance(width, int) and _is_new_language_model(job, task):
+        rate = NEW_MODEL_RATE / width
+        reason = f"for all weights of a newly pretrained model at a width of {width:,}"
     rate = float(f"{rate:.0e}")
     stored_rates = [each.optimizer.lr for each in stored_jobs if has_same_model(job, each)]
     if stored_rates and rate not in stored_rates:
