@@ -37,6 +37,7 @@ done        6 of 6 steps in # of virtual time, 2 workers
 data        kept 1 file; none truncated or dropped
 loss        held-out #, training # nats per token
             not yet below the corpus's baselines: unigram #, bigram #
+            held-out # bits per byte
 speed       # labelled tokens/s including start-up, # kB sent, # kB received
 checkpoint  runs/tiny-virtual/1/checkpoints/step-00000006
 timeline    runs/tiny-virtual/1/timeline.json (open it at ui.perfetto.dev)
