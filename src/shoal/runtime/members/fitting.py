@@ -37,7 +37,8 @@ class TooSmall(UserError):
 def check_extras(job: Job) -> None:
     """Raise a `UserError` if an optional library that `job` needs is not installed."""
     needs = {
-        "transformers": job.model.factory.startswith(("shoal.models.hugging_face:", "shoal.models.clip:")),
+        "transformers": job.model.factory.startswith(("shoal.models.hugging_face:", "shoal.models.clip:"))
+        or job.model.is_pretraining,
         "PIL": job.data.source == "images",
         "peft": job.model.adapt.name == "lora" or job.model.factory.startswith("shoal.models.clip:"),
         "tokenizers": (job.data.source == "tokens" or job.data.private) and job.data.tokenizer != "bytes",
