@@ -151,8 +151,13 @@ async def fetch(
     except ValueError as error:
         raise BadMessage(chosen, tag.step, f"{_offers(tag).kind}: {error}") from error
     fetching = _Fetch(world, download, tag, on_progress, is_shared=len(holders) > 1)
-    for task in [world.spawn(fetching.run(peer, items), tag.kind) for peer, items in offers.items()]:
-        await task
+    tasks = [world.spawn(fetching.run(peer, items), tag.kind) for peer, items in offers.items()]
+    try:
+        for task in tasks:
+            await task
+    finally:  # one that outlived its epoch would blame its holder after ``run.wait_deadline``
+        for task in tasks:
+            task.cancel()
     if (sender := await world.run(download.damaged_by, DISK)) is not None:
         download.clear()
         raise BadMessage(sender, tag.step, f"{tag.kind}: the content has another digest")
