@@ -3,6 +3,9 @@
 Each sample has a *position* in one endless global order (`shoal.data.order`). Without membership changes, step t takes
 the positions from t·size on. When a worker fails, the positions whose results no other worker holds return to the front
 of the queue. This is a pure function of state that all members agree on, so it needs no communication.
+
+Where a member has only some of the data, each worker instead takes its samples from a queue of its own, which
+`shoal.data.block_leases` fills.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import accumulate, pairwise
 
@@ -59,6 +62,12 @@ class Leases:
         """The queue with these positions returned to it."""
         return Leases(self.next, joined([*self.back, *spans]))
 
+    def without(self, spans: Iterable[Span]) -> Leases:
+        """The queue after completing these positions, wherever they are in it."""
+        done = joined(spans)
+        gaps = ((before[1], after[0]) for before, after in pairwise([(0, 0), *done]))
+        return self | Leases(done[-1][1], joined(gaps)) if done else self
+
     def __or__(self, other: Leases) -> Leases:
         """Merge two diverged queues: a sample is complete if it is complete in either."""
         lower, upper = sorted((self, other), key=lambda leases: leases.next)
@@ -71,7 +80,7 @@ class Leases:
         return Leases(upto, common(joined([*self.back, *other.back]), [(0, upto)]))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Drawn:
     """The samples that one group of workers has taken from `leases` since step `since`.
 
@@ -81,6 +90,8 @@ class Drawn:
             need not be whole: a step is done once all its samples are. A turn's samples belong to its first step.
         until: the length of the run, which may cut the last turn short; None with a stride of 1.
         ahead: with a larger stride, the samples of step `since` that an earlier group has taken.
+        queues: worker → the positions that it has leased, in its order. From the first turn for which one of them is
+            too short, all workers share what remains of `leases`.
     """
 
     leases: Leases
@@ -89,6 +100,7 @@ class Drawn:
     stride: float = 1
     until: int | None = None
     ahead: int = 0
+    queues: Mapping[str, tuple[Span, ...]] = field(default_factory=dict[str, tuple[Span, ...]])
 
     def turn(self, t: int) -> int:
         """The number of the first turn from step `t` on. Turns are numbered from `since`, without gaps."""
@@ -137,9 +149,63 @@ class Drawn:
         start = self.count(t)
         for name, count in latest.items():
             if name == peer:
-                return self.leases.spans(start, min(start + count, self.count(t + 1)))
+                return self._entries(peer, self.turn(t), start, min(start + count, self.count(t + 1)))
             start += count
         return []
+
+    def _entries(self, peer: str, turn: int, start: int, stop: int) -> list[Span]:
+        """The positions of the group's samples `start` to `stop`, which `peer` takes in `turn`."""
+        if turn < self.shared_from:
+            taken = self._taken(peer, turn)
+            return part_of(self.queues.get(peer, ()), taken, taken + stop - start)
+        leased = self.shared.seen - self.leases.seen
+        return self.shared.spans(start - leased, stop - leased)
+
+    def leased(self, t: int, peer: str) -> list[Span]:
+        """The positions that `peer` will take from its own queue, from step `t` on."""
+        return part_of(self.queues.get(peer, ()), self._taken(peer, self.turn(t)), self._taken(peer, self.shared_from))
+
+    @cached_property
+    def shared_from(self) -> int:
+        """The first turn in which the workers take their samples from `shared` instead of their `queues`."""
+        if not self.queues:
+            return self.since
+        lengths = {peer: length_of(queue) for peer, queue in self.queues.items()}
+        if self.until is not None and len(self.shares) == 1 and sum(lengths.values()) == self.count(self.until):
+            return self.turn(self.until)  # the last turn may be short
+        end = self.since
+        for first, stop, shares in self._periods():
+            end = first + min(lengths.get(peer, 0) // share for peer, share in shares.items() if share)
+            if end < stop:
+                break
+            for peer in lengths:
+                lengths[peer] -= int(stop - first) * shares.get(peer, 0)
+        return end
+
+    @cached_property
+    def shared(self) -> Leases:
+        """The queue at the turn `shared_from`."""
+        return self._after_leased(self.shared_from)
+
+    def _periods(self) -> list[tuple[int, float, Mapping[str, int]]]:
+        """The first turn, the end and the shares of each entry of `shares`."""
+        firsts = [self.turn(step) for step, _ in self.shares]
+        return [*zip(firsts, [*firsts[1:], math.inf], (shares for _, shares in self.shares), strict=True)]
+
+    def _taken(self, peer: str, turn: int) -> int:
+        """The shares of `peer` in the turns before `turn`."""
+        return sum(max(0, int(min(turn, stop)) - first) * each.get(peer, 0) for first, stop, each in self._periods())
+
+    def _after_leased(self, turn: int) -> Leases:
+        """The queue at `turn`, which is at most `shared_from`."""
+        taken = (part_of(queue, 0, self._taken(peer, turn)) for peer, queue in self.queues.items())
+        return self.leases.without(span for spans in taken for span in spans)
+
+    def remaining(self, upto: int) -> Leases:
+        """The queue after all turns that begin before step `upto`, if none of their samples is lost."""
+        if self.queues and self.turn(upto) < self.shared_from:
+            return self._after_leased(self.turn(upto))
+        return self.shared.after(self.count(upto) - (self.shared.seen - self.leases.seen))
 
     def closed(self, upto: int, done: Mapping[str, Span], rested: Mapping[str, Iterable[Span]] | None = None) -> Leases:
         """The queue with which the next group begins at step `upto`.
@@ -148,7 +214,7 @@ class Drawn:
             done: worker → the steps whose samples are in the surviving state; none for workers not listed.
             rested: worker → the steps that it skipped, which are excluded from `done`.
         """
-        left = self.leases.after(self.count(upto))
+        left = self.remaining(upto)
         missing = []
         for peer in sorted({peer for _, shares in self.shares for peer in shares}):
             first, last = done.get(peer, (upto, upto))
@@ -157,6 +223,24 @@ class Drawn:
             for t in sorted(steps):
                 missing += self.spans(t, peer)
         return left.returned(missing)
+
+
+def length_of(spans: Iterable[Span]) -> int:
+    return sum(stop - start for start, stop in spans)
+
+
+def part_of(spans: Iterable[Span], start: int, stop: int) -> list[Span]:
+    """The positions of entries `start` to `stop` (exclusive) of `spans`, taken in their order."""
+    part: list[Span] = []
+    offset = 0
+    for first, last in spans:
+        if offset >= stop:
+            break
+        span = (first + max(0, start - offset), min(last, first + stop - offset))
+        if span[0] < span[1]:
+            part.append(span)
+        offset += last - first
+    return part
 
 
 def joined(spans: Iterable[Span]) -> tuple[Span, ...]:
