@@ -20,12 +20,14 @@ from runtime.worker.hosted import Members
 from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.world import Message
+from shoal.data.shards import Index
 from shoal.job import load
 from shoal.planners import planning
 from shoal.runtime.elastic.stages import placement
 from shoal.runtime.worlds.peer import ROSTER
 from shoal.simulation.virtual import world
 from shoal.simulation.virtual.faults import Arrive
+from shoal.simulation.virtual.shard_cache import VirtualShardCache
 
 CLUSTER = flat(3, latency=1e-3, bandwidth=1e6, flops=1e5)
 A, B, C = CLUSTER.peers
@@ -49,21 +51,24 @@ def forms() -> dict[str, list[str]]:
         for overrides in REPLICAS.values():
             _train(overrides, is_pool=False)
         _train(EXACT, is_pool=False, cluster=NARROW)
-        _train(POOL, is_pool=True)
+        _train(POOL, is_pool=True, index=Index.synthetic(blocks=2, shards=2, windows=40, sequence=4))
     for call in transfers.call_args_list:
         message: Message = call.args[2]
         found[message.tag.kind].update(_forms(message, known_keys))
     return {kind: sorted(each) for kind, each in sorted(found.items())}
 
 
-def _train(overrides: tuple[str, ...], *, is_pool: bool, cluster: Cluster = CLUSTER) -> None:
+def _train(
+    overrides: tuple[str, ...], *, is_pool: bool, cluster: Cluster = CLUSTER, index: Index | None = None
+) -> None:
     job = load(runs.HERE / "job.toml", [*COMMON, *overrides])
     if is_pool:
         plan = placement.planned(job, replace(cluster, devices=cluster.devices[:2]))
     else:
         plan = planning.plan(job, replace(cluster, devices=cluster.devices[:1]))
+    shards = {} if index is None else {peer: VirtualShardCache(index, is_origin=peer == A) for peer in cluster.peers}
     with TemporaryDirectory() as root:
-        session = Members(job, plan, cluster, Path(root)).run((A, B), Arrive(C, ARRIVAL_S))
+        session = Members(job, plan, cluster, Path(root), shards=shards).run((A, B), Arrive(C, ARRIVAL_S))
     assert session.outcomes.keys() == {A, B, C}, session.errors
 
 

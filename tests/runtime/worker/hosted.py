@@ -21,6 +21,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.export.export import FILE, export, newest
+from shoal.runtime.loop.shard_cache import ShardCache
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Fault
 from shoal.simulation.virtual.simulation import Simulation
@@ -55,6 +56,7 @@ class Members:
     cluster: Cluster
     root: Path
     own_jobs: Mapping[Peer, Job] = field(default_factory=dict)
+    shards: Mapping[Peer, ShardCache] = field(default_factory=dict)
     drops_steps: bool = False
     on_report: Callable[[Peer, Report], None] = lambda peer, report: None
 
@@ -91,6 +93,7 @@ class Members:
                     folder=RunFolder(self.root / me).make(),
                     resume=True,
                     cluster=self.cluster,
+                    shards=self.shards.get(me),
                     tell=tell,
                     should_stop=lambda: world.now() >= (leaves or {}).get(me, 1e9),
                     serve=me in serving,

@@ -75,9 +75,13 @@ class Download:
     Args:
         folder: where they are kept; see `Spool`.
         fits_memory: they are kept in memory if the disk is full. Otherwise they are dropped, and `error` says why.
+        least_part_bytes: larger parts take fewer messages, but an interruption loses more.
     """
 
-    def __init__(self, folder: Path | None, *, fits_memory: bool = True) -> None:
+    def __init__(
+        self, folder: Path | None, *, fits_memory: bool = True, least_part_bytes: int = MIN_PART_BYTES
+    ) -> None:
+        self._least_part_bytes = least_part_bytes
         self._folder = folder
         self._fits_memory = fits_memory
         self.clear()
@@ -165,7 +169,7 @@ class Download:
         return self.items[part.item], part.start, part.stop
 
     def _parts(self) -> list[Part]:
-        nbytes = min(MAX_PART_BYTES, max(MIN_PART_BYTES, self.total // PARTS // ALIGNMENT * ALIGNMENT))
+        nbytes = min(MAX_PART_BYTES, max(self._least_part_bytes, self.total // PARTS // ALIGNMENT * ALIGNMENT))
         return [
             Part(index, start, min(item.nbytes, start + nbytes))
             for index, item in enumerate(self.items)

@@ -27,6 +27,7 @@ from shoal.runtime.elastic.reports import (
     MemberReport,
     Progress,
     Reports,
+    Stock,
     Wishes,
     agreed_best,
     have_assembled,
@@ -56,6 +57,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         self._world = member.world
         self._history = member.history
         self._run_options = member.run_options
+        self._supply = member.supply
         self._closing = Closing(member)
         self._clock = Clock(member.world, member.history)
         self._departure = Departure(member, is_sharded=layout.is_sharded)
@@ -76,6 +78,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         will_train = not (self._run_options.is_kept or self._run_options.ends_run())
         measures = will_train and (world.members.mark == 0 or len(world.present) > len(world.peers))
         await self._layout.prepare(measures=measures)
+        self._layout.rules.block_order = self._supply and self._supply.order
         if measures:
             await self._member.monitor.links.survey()
 
@@ -100,13 +103,15 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         """Report, decide and move. Returns as `Layout.move`."""
         world = self._world
         layout = self._layout
+        self._stop_supply()
         if world.me in world.members.bypassed:
             self._begin_bypassed()
             return None
         monitor = self._member.monitor
         monitor.meet()
+        stock = Stock() if self._supply is None else await self._supply.report()
         meeting = Meeting(self._member, layout, last)
-        reports = await meeting.reports(await layout.report(last, self._report()))
+        reports = await meeting.reports(await layout.report(last, replace(self._report(), stock=stock)))
         self._learn_from(reports)
         decider = layout.rules.decider(reports)
         decision = await meeting.decision(reports, self._previous, decider)
@@ -145,6 +150,11 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             await self._layout.move(last, reports, decision, decider)
         self._history.record_ending(decision.ended_by)
         self._member.note(f"{decision.ended_by} has ended the run for all members", decision.step)
+
+    def _stop_supply(self) -> None:
+        """No shards travel during a meeting, which measures the links."""
+        if self._supply is not None:
+            self._supply.stop()
 
     def _begin_bypassed(self) -> None:
         member = self._member
@@ -224,6 +234,8 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             if notice.report is not None:
                 self._run_options.tell(self._with_own_traffic(notice.report))
                 self._closing.observe(notice.report)
+                if self._supply is not None and (fields := notice.report.step_fields) is not None:
+                    self._supply.advance(fields["step"])
             fetches_result = notice.over and not self._layout.is_sharded and self._closing.can_fetch_result
             await self._layout.follow(last, replace(notice, over=False) if fetches_result else notice)
             if notice.clock is not None:
@@ -311,9 +323,14 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         return f"; to go on without them, press Ctrl-C and run `{command}`"
 
     def _poll(self) -> None:
+        self._warn_host()
         self._departure.depart_if_asked()
         self._closing.poll()
         self._layout.poll()
+
+    def _warn_host(self) -> None:
+        if self._supply is not None:
+            self._supply.warn_if_leaving()
 
     def _readmit_steady_members(self) -> None:
         """The first worker asks for an epoch when a member without samples has stopped failing."""
@@ -331,6 +348,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         if not self._layout.is_sharded:
             self._poll()
         elif self._is_training:
+            self._warn_host()
             self._departure.hand_over_if_asked()
             self._closing.poll()
             self._layout.poll()
@@ -351,6 +369,9 @@ class Controller(Membership, Generic[HeldT, OrderT]):
     async def before_step(self) -> None:
         self._readmit_steady_members()
         await self._layout.before_step()
+        if self._supply is not None:
+            can_stop = len(self._world.peers) == 1 and not self._layout.is_sharded
+            await self._supply.before_step(self._history.done, can_stop=can_stop)
 
     def reported(self, report: Report) -> None:
         self._layout.reported(report)
@@ -396,6 +417,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         done = self._history.done
         self._is_training = False
         self._layout.leave(parts, over=over)
+        self._stop_supply()
         self._member.monitor.meet()
         await self._member.notices.end(max(self._clock.last, self._clock.now), done, over=over)
 
@@ -405,7 +427,10 @@ class Controller(Membership, Generic[HeldT, OrderT]):
     @contextmanager
     def watching(self) -> Generator[None]:
         with self._departure.watching(), self._member.monitor.watching(), self._layout.watching():
-            yield
+            try:
+                yield
+            finally:
+                self._stop_supply()
 
     def may_repeat(self, error: PeerError) -> bool:
         return self._layout.may_repeat(error)

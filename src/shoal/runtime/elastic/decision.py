@@ -12,6 +12,7 @@ from enum import StrEnum
 from typing import Any, Generic, TypeVar
 
 from shoal.core.world import Peer
+from shoal.data.block_leases import BlockOrder
 from shoal.job import Job
 from shoal.runtime.elastic.reports import HeldT, Reports, have_assembled, min_members, staying
 from shoal.runtime.hooks.federation import members_needed
@@ -85,6 +86,8 @@ class Rules(ABC, Generic[HeldT, OrderT]):
 
     is_slow = False
     """Whether `choose` may take seconds."""
+    block_order: BlockOrder | None = None
+    """Set if the members exchange the shards of a corpus."""
 
     def __init__(self, job: Job, shared_code: Sequence[str] = ()) -> None:
         self.job = job
@@ -97,6 +100,10 @@ class Rules(ABC, Generic[HeldT, OrderT]):
     @abstractmethod
     def outline(self, order: OrderT) -> object:
         """What a user would notice of `order`. A decision with the same roles and outline as the last is no news."""
+
+    @abstractmethod
+    def missing_shards(self, reports: Reports[HeldT], decision: Decision[OrderT], order: BlockOrder) -> str:
+        """Why the workers of `decision` cannot take its first step with the members' shards; empty if they can."""
 
     def decider(self, reports: Reports[HeldT]) -> Peer:
         """The member that decides: one that knows the latest decision."""
@@ -121,6 +128,8 @@ def decide(
         decision = replace(decision, ended_by=host)
     if lacking := _missing_code(reports, rules.shared_code) or _missing_sites(reports, rules.job, decision.step):
         decision = replace(decision, lacking=lacking)
+    if rules.block_order is not None and decision.order is not None and not (decision.lacking or decision.is_complete):
+        decision = replace(decision, lacking=rules.missing_shards(reports, decision, rules.block_order))
     if not bypassed:
         return decision
     roles = {**decision.roles, **dict.fromkeys(bypassed, Role.STANDBY)}

@@ -22,6 +22,7 @@ from shoal.runtime.elastic.forecast import Forecast
 from shoal.runtime.elastic.monitor import Monitor
 from shoal.runtime.elastic.notices import Notice, Notices
 from shoal.runtime.elastic.reports import HeldT, MemberReport, Reports
+from shoal.runtime.elastic.shards.supply import Supply
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.epoch import Epoch, RunOptions
 from shoal.runtime.loop.history import History
@@ -44,6 +45,7 @@ class Member:
 
     Args:
         plan: the run's initial plan.
+        supply: None unless the members exchange the shards of a corpus.
         shows_wait: the user sees what this member waits for, until another report replaces that.
     """
 
@@ -54,6 +56,7 @@ class Member:
     history: History
     monitor: Monitor
     notices: Notices
+    supply: Supply | None = None
     shows_wait: bool = False
 
     def tell(self, report: Report) -> None:

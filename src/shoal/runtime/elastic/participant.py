@@ -13,6 +13,7 @@ from shoal.core.state import transfer as bucket_state
 from shoal.core.state.transfer import State
 from shoal.core.world import Peer, World
 from shoal.data import Drawn
+from shoal.data.shards.corpus import BlockWindows
 from shoal.mixing import Mixing
 from shoal.mixing.capabilities import Lagging
 from shoal.runtime.elastic.reports import Compute
@@ -144,6 +145,8 @@ class TrainerParticipant:
     def draw(self, drawn: Drawn, speeds: Mapping[Peer, float]) -> None:
         self.parts.trainer.drawn = drawn
         self.parts.trainer.speeds = dict(speeds)
+        if self.parts.loaded is not None and isinstance(train := self.parts.loaded.corpus.train, BlockWindows):
+            train.reads_ahead = not drawn.queues  # the next block of the order is then another worker's
 
     @property
     def skipped_steps(self) -> tuple[tuple[int, int], ...]:

@@ -143,6 +143,23 @@ class Faults:
     is_set_aside: bool = False
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stock:
+    """What a member has of a sharded corpus.
+
+    Args:
+        blocks: those of which it has all shards.
+        is_origin: it can make the others, from its own files or from the Hub.
+        keeps: it also fetches blocks that it does not train on next.
+        has_waited: it has given up waiting for its next block, and still lacks it.
+    """
+
+    blocks: tuple[int, ...] = ()
+    is_origin: bool = False
+    keeps: bool = False
+    has_waited: bool = False
+
+
 @dataclass(frozen=True, kw_only=True)
 class MemberReport(Generic[HeldT]):
     """One member's report. `held` describes its training state, in the terms of the run's layout."""
@@ -153,6 +170,7 @@ class MemberReport(Generic[HeldT]):
     progress: Progress = field(default_factory=Progress)
     wishes: Wishes = Wishes()
     faults: Faults = Faults()
+    stock: Stock = Stock()
 
 
 Reports = Mapping[Peer, MemberReport[HeldT]]

@@ -17,6 +17,7 @@ from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.log_exchange import SharedLogs
 from shoal.runtime.loop.report_fields import EpochFields
 from shoal.runtime.loop.reporting import Activity, Report
+from shoal.runtime.loop.shard_cache import ShardCache
 from shoal.runtime.loop.weights import Weights
 from shoal.runtime.step.setup import Executor, Parts
 
@@ -50,6 +51,7 @@ class RunOptions:
     serve: bool
     local_workers: Collection[Peer] | None
     byte_s: float
+    shards: ShardCache | None = None
     drops_steps: bool = False
     is_host: bool = False
     keep_s: float = 0.0

@@ -3,8 +3,9 @@
 The artifacts are the job, the plan, the tokenised text or the images, and the initial weights. The served job names no
 file of the host. Downloads go into each member's cache, which may hold them already. Training state is not an artifact:
 members transfer it directly. A pretrained model's weights have a manifest of their own (`shoal.models.partial`), so a
-member of a pooled run downloads only those of its stages, once these are assigned. Of private
-data nothing is served, not even a digest.
+member of a pooled run downloads only those of its stages, once these are assigned. Of a sharded corpus the artifacts
+are only the index and the first shards; see `shoal.runtime.elastic.shards`. Of private data nothing is served, not even
+a digest.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from shoal.core.plan import Plan
 from shoal.data import tokens
 from shoal.data.chat import BUILT_IN
 from shoal.data.chat.sources import read_template
+from shoal.data.shards import SUFFIX, ShardedCorpus
 from shoal.data.tasks import ImageCorpus, SequenceCorpus
 from shoal.data.text import TextCorpus
 from shoal.errors import BadMessage, ShoalError, UserError
@@ -40,7 +42,7 @@ from shoal.job.model import PRETRAINED
 from shoal.models.partial import MANIFEST, Copy, Extent, manifest_in, restore
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.loop.weights import LocalWeights, Weights, WeightsUnavailable
-from shoal.runtime.members import cache_space, published_files
+from shoal.runtime.members import cache_space, published_files, shard_files
 from shoal.runtime.members.fetching import Fetcher
 from shoal.runtime.members.fitting import TooSmall, check_extras
 from shoal.runtime.members.versions import Versions, check_protocol, check_torch
@@ -69,6 +71,9 @@ _WEIGHTS_MANIFEST = f"{published_files.PRETRAINED}/{MANIFEST}"
 _DOWNLOADED = "downloaded"
 _TOKENIZER = "tokenizer.json"
 _SERVED = "served"
+_INDEX = "index"
+_SHARD = "shard-"
+"""With a shard's number, its label."""
 _WEIGHTS = (published_files.PRETRAINED, published_files.WEIGHTS)
 
 Progress = Callable[[int, int, str], None]
@@ -108,9 +113,16 @@ def pack(prepared: Prepared, folder: Path) -> None:
         rows = _rows(corpus.rows)
         name = "images.tokens" if isinstance(corpus, ImageCorpus) else "texts.tokens"
         changes["data"] = inputs.with_token_file(job, name).data
+    elif isinstance(corpus, ShardedCorpus):
+        held[_INDEX] = folder / f"corpus{SUFFIX}"
+        corpus.index.public().write(held[_INDEX])
+        first = shard_files.first_shards(corpus.index, job)
+        corpus.store.make(first)
+        held |= {f"{_SHARD}{number}": corpus.store.path(number) for number in first}
+        changes["data"] = inputs.with_index_file(job, held[_INDEX].name).data
     if isinstance(corpus, ImageCorpus):
         changes["data.tokenizer"] = "bytes"
-    elif isinstance(corpus, TextCorpus | SequenceCorpus) and job.data.tokenizer != "bytes":
+    elif isinstance(corpus, TextCorpus | SequenceCorpus | ShardedCorpus) and job.data.tokenizer != "bytes":
         named = job.base / published.tokenizer(job)
         held |= published_files.tokenizer_of(named) if named.is_dir() else {"tokenizer": named}
         changes["data.tokenizer"] = _TOKENIZER
@@ -170,7 +182,7 @@ def keep(folder: Path, manifest: bytes, held: Mapping[str, Path], downloaded_byt
 
 def _is_ours(label: str, path: Path) -> bool:
     """Whether Shoal has written the file, which is then never changed in place."""
-    return label == "tokens" or relocation.is_received(path)
+    return label == "tokens" or label.startswith(_SHARD) or relocation.is_received(path)
 
 
 def _kept_tokens(folder: Path, path: Path) -> Path:
@@ -351,10 +363,36 @@ async def take(
         except WeightsUnavailable as error:
             raise NoSource("", 0, f"{error}; {REPEAT_JOIN}") from error
 
+    async def with_shards(job: Job) -> Job:
+        """`job` with the run's index, once this machine has the first shards from the Hub or the members."""
+        path = await get(_INDEX)
+        corpus = _validated(host, lambda: shard_files.corpus_of(inputs.with_index_file(job, str(path))))
+        store = corpus.store
+        labels = {number: f"{_SHARD}{number}" for number in shard_files.first_shards(corpus.index, job)}
+        first = _validated(host, lambda: {number: manifest.artifacts[label] for number, label in labels.items()})
+        total = sum(artifact.size for artifact in first.values())
+        await asyncio.to_thread(cache_space.make_room, cache, total)
+        if not await asyncio.to_thread(shard_files.reads_hub, store, first):
+            path = use(path.with_suffix(f".members{SUFFIX}"))
+            shard_files.without_origins(corpus.index).write(path)
+        done = 0
+        for number, artifact in first.items():
+            if not store.has(number):
+                progress(done, total, "shards")
+                _validated(host, lambda artifact=artifact: artifact.hashes)
+                _validated(
+                    host, partial(store.put, number, await downloader.fetch_bytes(artifact, most=SETTINGS_BYTES))
+                )
+                progress(done + artifact.size, total, "shards")
+            done += artifact.size
+            held[labels[number]] = store.path(number)
+        return inputs.with_index_file(job, str(path))
+
     text = (await get("job")).read_text(encoding="utf-8")
     job = _validated(host, lambda: Source.parse(text, file="the run's job").validate(Job))
     job = consent.with_allowed_rewards(job.model_copy(update={"folder": str(home)}), allowed, home)
-    public = job.with_values({"data.files": [], "data.validation": None}) if job.data.private else job
+    has_own_files = job.data.private or shard_files.has_shards(job)  # the host's are replaced below
+    public = job.with_values({"data.files": [], "data.validation": None}) if has_own_files else job
     consent.check(public, allowed, home)
     job = private_data.with_files(job, data)
     check_extras(job)
@@ -387,13 +425,16 @@ async def take(
     large_bytes = sum(manifest.artifacts[label].size for label in large if not locate(label).exists())
     await asyncio.to_thread(cache_space.make_room, cache, coming_bytes + large_bytes)
 
-    sent = job.data.source == "tokens" or (job.data.private and job.data.tokenizer == _TOKENIZER)
+    sent = job.data.tokenizer == _TOKENIZER if job.data.private else job.data.source == "shards"
+    sent = sent or job.data.source == "tokens"
     if sent and job.data.tokenizer != "bytes":
         whole = "tokenizer" in manifest.artifacts
         tokenizer = await (get("tokenizer") if whole else get_folder(published_files.TOKENIZER))
         job = job.with_values({"data.tokenizer": str(tokenizer)})
     if shared:
         job = job.with_values({"data.files": [str(await get("tokens"))], "data.validation": None})
+    if shard_files.has_shards(job):
+        job = await with_shards(job)
     if _has_template_file(job):
         job = job.with_values({"data.template": str(await get("template"))})
     if job.data.private and (terms := await asyncio.to_thread(private_data.own_terms, job)) != manifest.corpus:

@@ -12,6 +12,7 @@ from shoal.errors import PeerLost
 from shoal.runtime.hooks.ledger import LedgerFiles
 from shoal.runtime.loop.weights import Weights
 from shoal.runtime.members import manifest, reachability
+from shoal.runtime.members.shard_files import ShardFiles, has_shards
 from shoal.runtime.members.status import StatusLobby, WorkerStatus
 from shoal.runtime.preparation.prepare import Prepared
 from shoal.runtime.roster.credentials import NetworkFolder, state_folder
@@ -25,6 +26,8 @@ from shoal.transport.peering.keys import key_part, machine_secret, public_key, s
 
 FIRST_S = 60.0
 """How long the other workers of a machine that begins a run wait for the first."""
+CHECKPOINTS = 3
+"""Shards that a member keeps for the others leave room for so many."""
 
 
 class Member:
@@ -47,6 +50,7 @@ class Member:
         self._lobby: StatusLobby | None = None
         self.doing = WorkerStatus(prepared.job.run.steps, prepared.workers, prepared.job.model.task)
         self.ledger = ledger_of(prepared.folder, peer)
+        self._job = prepared.job
         self.is_host = network.is_host
         self.keep_s = network.keep_s
         self.ends_run = network.is_ending
@@ -85,6 +89,10 @@ class Member:
     def weights(self, world: World) -> Weights:
         assert self._lobby is not None
         return manifest.weights(self._network.root, self._lobby.downloader, world.event)
+
+    def shards(self, checkpoint_bytes: float) -> ShardFiles | None:
+        """None unless the members exchange the shards of a corpus."""
+        return ShardFiles(self._job, CHECKPOINTS * checkpoint_bytes) if has_shards(self._job) else None
 
     @property
     def turned_away(self) -> str:

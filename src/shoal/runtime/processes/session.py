@@ -119,6 +119,7 @@ def run_session(
         if device.type == "cpu" and not pooled and compresses_gradients(job):
             load_kernels(sum(piece.numel for block in plan.blocks for piece in block.slices))
 
+    shards = member and member.shards(checkpoint_bytes(job, plan))
     planned_bytes = [0.0 if pooled else plan.planned_bytes(peer)]
 
     def check_plan(proposed: Plan) -> None:
@@ -150,6 +151,7 @@ def run_session(
             cluster=cluster,
             check_plan=check_plan,
             weights=member and member.weights(world),
+            shards=shards,
             logs=member and MemberLogs(prepared.folder, peer, trace, local=prepared.workers),
             local_workers=member and prepared.workers,
             ledger=member and member.ledger,

@@ -30,6 +30,7 @@ from shoal.runtime.elastic.notices import Notices
 from shoal.runtime.elastic.rebalancing import Rebalancing, rebalances
 from shoal.runtime.elastic.replicas.layout import Replicas
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
+from shoal.runtime.elastic.shards.supply import Supply
 from shoal.runtime.elastic.stages.layout import Stages
 from shoal.runtime.elastic.timing import StepBoundaries
 from shoal.runtime.experts.expert_replicas import ExpertReplicas
@@ -58,6 +59,7 @@ from shoal.runtime.loop.log_exchange import SharedLogs
 from shoal.runtime.loop.membership import Fixed, Membership
 from shoal.runtime.loop.reporting import Activity, Outcome, Report
 from shoal.runtime.loop.run import Run
+from shoal.runtime.loop.shard_cache import ShardCache
 from shoal.runtime.loop.weights import LocalWeights, Weights
 from shoal.runtime.rollouts.groups import Rollouts
 from shoal.runtime.rollouts.scoring import Scoring
@@ -83,6 +85,7 @@ async def work(
     saves: Collection[int] | None = None,
     cluster: Cluster | None = None,
     weights: Weights | None = None,
+    shards: ShardCache | None = None,
     check_plan: Callable[[Plan], None] = lambda plan: None,
     logs: SharedLogs | None = None,
     ledger: Ledger | None = None,
@@ -108,6 +111,7 @@ async def work(
     pretrained weights, and `check_plan` may refuse another member's plan. Members with separate folders all pass
     `logs`, and exchange them when the run ends. They also pass `local_workers`, the workers that share their folder,
     whose checkpoints then depend on no other member. `byte_s` is the computing time that each byte of traffic takes.
+    If they all pass their `shards` of a corpus, they send each other those that they need.
 
     If all peers have a `mailbox`, they answer its prompts between steps. With `serve` they go on answering after the
     last step, until this peer is stopped. With `serve` and `local_workers`, members that come after the last step are
@@ -135,6 +139,7 @@ async def work(
         saves=saves,
         cluster=cluster,
         weights=weights or LocalWeights(),
+        shards=shards,
         check_plan=check_plan,
         logs=logs,
         ledger=ledger or (folder and LedgerFiles(folder.ledger(world.me))),
@@ -189,6 +194,7 @@ async def _run(
 ) -> Outcome:
     membership: Membership = Fixed(world, job, plan, run_options, history)
     if world.open:
+        shards = run_options.shards
         member = Member(
             world=world,
             job=job,
@@ -197,6 +203,7 @@ async def _run(
             history=history,
             monitor=monitor,
             notices=Notices(world),
+            supply=shards and Supply(world, job, run_options, shards, monitor),
         )
         replicas = Replicas if plan.experts is None else ExpertReplicas
         layout = Stages(member) if is_pooled(job) else replicas(member)

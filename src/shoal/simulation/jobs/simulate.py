@@ -7,16 +7,18 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 
 from shoal.cluster import Cluster
-from shoal.core.loading import sharing_corpus
+from shoal.core.loading import load_corpus, sharing_corpus
 from shoal.core.plan import Plan
 from shoal.core.streaming import offloading_devices
 from shoal.core.world import World
+from shoal.data.shards import Index, ShardedCorpus
 from shoal.errors import ShoalError
 from shoal.job import Job
 from shoal.mixing.federated import Options as FederatedOptions
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Jitter, Part
+from shoal.simulation.virtual.shard_cache import VirtualShardCache
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.speed import Seconds
 from shoal.utils.trace import Trace
@@ -56,6 +58,7 @@ def rehearse(
     tell: Callable[[Report], None] = lambda report: None,
     should_stop: Callable[[], bool] = lambda: False,
     paces: Mapping[str, Callable[[Seconds], Seconds]] | None = None,
+    index: Index | None = None,
 ) -> Rehearsal:
     """Simulate `job` on `cluster`.
 
@@ -68,11 +71,14 @@ def rehearse(
         tell: receives the leader's reports.
         should_stop: polled by every worker; all stop after the same step.
         paces: as for `Simulation`.
+        index: of the shards that the members of an elastic run send each other; by default the job's. The machine of
+            the plan's first worker is the host, and has the corpus.
     """
     settings, numeric = WorldSettings.of(job), not timing
     how = {"numeric": numeric, "jitter": jitter(job), "blocks_below": offloading_devices(plan), "paces": paces}
     simulation = Simulation(cluster, settings, faults=faults, open=open, **how)
 
+    caches = _shard_caches(job, cluster, plan, index) if open else {}
     raised: list[tuple[Exception, str]] = []
     begun = ended = 0
 
@@ -89,8 +95,18 @@ def rehearse(
                 tell(report)
 
         try:
+            shards = caches.get(world.me)
             outcome = await work(
-                world, job, plan, folder=folder, resume=resume, tell=say, should_stop=should_stop, cluster=cluster
+                world,
+                job,
+                plan,
+                folder=folder,
+                resume=resume,
+                tell=say,
+                should_stop=should_stop,
+                cluster=cluster,
+                shards=shards,
+                is_host=shards is not None and shards.is_origin,
             )
             ended += 1
             return outcome
@@ -119,6 +135,18 @@ def rehearse(
         error=error,
         failed=next((peer for known, peer in raised if known is error), None),
     )
+
+
+def _shard_caches(job: Job, cluster: Cluster, plan: Plan, index: Index | None) -> dict[str, VirtualShardCache]:
+    """Worker → the cache of its machine; empty unless the corpus is sharded."""
+    if index is None and job.data.source == "shards" and not job.data.private:
+        corpus = load_corpus(job)
+        index = corpus.index if isinstance(corpus, ShardedCorpus) else None
+    if index is None:
+        return {}
+    origin = cluster.device(plan.peers[0]).host
+    caches = {device.host: VirtualShardCache(index, is_origin=device.host == origin) for device in cluster.devices}
+    return {device.name: caches[device.host] for device in cluster.devices}
 
 
 def _later(faults: Sequence[Fault]) -> set[str]:

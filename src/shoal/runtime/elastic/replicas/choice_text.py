@@ -29,7 +29,9 @@ def describe(tuner: Tuner, choice: Choice) -> str:
         parts.append(f"the group takes {sum(shares.values())} samples at once, instead of the job's {tuner.batch}")
     if max(shares.values()) > min(shares.values()) + 1:
         parts.append(f"samples per step follow measured speed: {_shares(shares)}")
-    if idle := [peer for peer in tuner.speeds if peer not in shares]:
+    if waiting := sorted(tuner.without_data - shares.keys()):
+        parts.append(f"no samples for {names(waiting)} until the first shards of the corpus have arrived there")
+    if idle := [peer for peer in tuner.speeds if peer not in shares and peer not in waiting]:
         reason = _idle_reason(tuner, choice, max(idle, key=tuner.speed_of))
         parts.append(f"no samples for {names(idle)}, since that would not make the run faster: {reason}")
     return "; ".join(parts)

@@ -194,6 +194,9 @@ class Replicas(Layout[MemberState, Assignment]):
             self._stand_by(decision.step)
             if decision.roles[world.me] is Role.CATCHING_UP:
                 self._recovery.catch_up(participant, moves)
+            if self._member.supply is not None:
+                followed = self._drawn(reports, moves, assignment.choice.shares)
+                self._begin_supply(lambda: followed, reports, decision)
             return None
         self._training_world = among(self.meeting_world, decision.active) if decision.followers else self.meeting_world
         await self._take_state(among(world, decision.active) if decision.followers else world, participant, moves)
@@ -203,19 +206,25 @@ class Replicas(Layout[MemberState, Assignment]):
             self._log_choice(tuner, decision, plan)
         participant = participant.replanned(self._training_world, plan)
         self._faults.begin(participant, assignment.seniority)
-        shares = {route.name: route.share for route in plan.routes}
-        drawn = Drawn(leases=moves.plan.leases, since=moves.step, shares=((moves.step, shares),))
-        if (stride := assignment.choice.stride) > 1:
-            ahead = (moves.plan.leases.seen + moves.plan.again) % tuner.batch
-            drawn = replace(drawn, stride=stride, until=self._job.run.steps, ahead=ahead)
+        drawn = self._drawn(reports, moves, {route.name: route.share for route in plan.routes})
         participant.draw(drawn, tuner.speeds_with(assignment.choice.shares) if self.tunes else {})
         first_step = await self._first_step(participant, moves)
         # This comes last, because a joiner may be interrupted until now.
         self._lineage.start(world.members, moves.step, moves.plan, local=moves.is_local)
         self._arrive_at(moves.step, finished=bool(final_holders(reports)))
+        self._begin_supply(lambda: participant.drawn, reports, decision)
         epoch = self._epoch(participant.parts, plan, reports, decision, moves)
         fields: EpochFields = {} if last is None else {"kept": dict(moves.plan.kept), **self._repeated_samples()}
         return replace(epoch, first_step=first_step, fields=fields)
+
+    def _drawn(self, reports: Reports[MemberState], moves: Moves, shares: Mapping[Peer, int]) -> Drawn:
+        return self._rules.drawn(reports, moves.plan, moves.step, shares, moves.assignment.choice.stride)
+
+    def _begin_supply(
+        self, drawn: Callable[[], Drawn], reports: Reports[MemberState], decision: Decision[Assignment]
+    ) -> None:
+        if (supply := self._member.supply) is not None and not decision.is_complete:
+            supply.begin(drawn, reports, decision, waiting=self._rules.without_data(reports))
 
     def _moves(
         self, participant: Participant, reports: Reports[MemberState], decision: Decision[Assignment], decider: Peer

@@ -9,10 +9,13 @@ from statistics import median_low
 
 from shoal.core.plan import Plan
 from shoal.core.world import Peer
+from shoal.data import Drawn
+from shoal.data.block_leases import BlockOrder
 from shoal.job import Job
 from shoal.mixing.group_rule import ADAPTIVE_OPTIMIZERS, MOST_STRIDE
+from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.decision import Decision, Role, Rules
-from shoal.runtime.elastic.replicas.assignment import Assignment, assign, settled
+from shoal.runtime.elastic.replicas.assignment import Assignment, assign, recovery_of, settled
 from shoal.runtime.elastic.replicas.choice_text import describe
 from shoal.runtime.elastic.replicas.faulty import (
     faulty_members,
@@ -21,9 +24,10 @@ from shoal.runtime.elastic.replicas.faulty import (
     sound_reports,
     waiting_reason,
 )
-from shoal.runtime.elastic.replicas.member_state import MemberState, heads_of
+from shoal.runtime.elastic.replicas.member_state import MemberState, RecoveryPlan, heads_of, plan_recovery
 from shoal.runtime.elastic.replicas.tuning import Tuner, is_adaptive
 from shoal.runtime.elastic.reports import Reports, final_holders, servers
+from shoal.runtime.elastic.shards import leasing
 from shoal.runtime.hooks.federation import has_sites
 from shoal.runtime.scripts.jobs import trains_all_weights
 from shoal.utils.text import names
@@ -97,6 +101,44 @@ class ReplicaRules(Rules[MemberState, Assignment]):
     def outline(self, order: Assignment) -> object:
         return order.choice.outline
 
+    def drawn(
+        self,
+        reports: Reports[MemberState],
+        recovery: RecoveryPlan,
+        step: int,
+        shares: Mapping[Peer, int],
+        stride: float,
+    ) -> Drawn:
+        """The samples of an epoch that begins at `step`."""
+        drawn = Drawn(leases=recovery.leases, since=step, shares=((step, shares),))
+        if stride > 1:
+            ahead = (recovery.leases.seen + recovery.again) % sum(self._plan.shares.values())
+            drawn = replace(drawn, stride=stride, until=self.job.run.steps, ahead=ahead)
+        if self.block_order is None or any(traits_of(part).common_count for part in self.job.by_mixing):
+            return drawn
+        states = states_of(reports)
+        earlier = {peer: (state.drawn, state.done) for peer, state in states.items() if state.drawn is not None}
+        return leasing.leased(drawn, self.block_order, leasing.stocks_of(reports), earlier)
+
+    def without_data(self, reports: Reports[MemberState]) -> frozenset[Peer]:
+        """The members that have no block of a sharded corpus to begin with."""
+        if self.block_order is None:
+            return frozenset()
+        states = states_of(sound_reports(reports))
+        if final_holders(reports) or max(state.done for state in states.values()) >= self.job.run.steps:
+            return frozenset()
+        leases = plan_recovery(states, ()).leases
+        return leasing.without_data(self.block_order, leases, leasing.stocks_of(reports))
+
+    def missing_shards(self, reports: Reports[MemberState], decision: Decision[Assignment], order: BlockOrder) -> str:
+        assignment = decision.order
+        assert assignment is not None
+        choice = assignment.choice
+        states = states_of(reports)
+        recovery = recovery_of(assignment, {peer: states[peer] for peer in assignment.continuing}, (), {})
+        drawn = self.drawn(reports, recovery, decision.step, choice.shares, choice.stride)
+        return leasing.shortage(drawn, order, reports, self.without_data(reports).intersection(choice.workers))
+
     def tuner(self, reports: Reports[MemberState]) -> Tuner:
         """A tuner with the reported speeds and links, for the members that are not set aside."""
         reports = sound_reports(reports)
@@ -117,6 +159,7 @@ class ReplicaRules(Rules[MemberState, Assignment]):
             machines={peer: each.machine for peer, each in computes.items()},
             byte_s={peer: each.byte_s for peer, each in computes.items()},
             memory_byte_s={peer: each.memory_byte_s for peer, each in computes.items()},
+            without_data=self.without_data(reports) if self._tunes else frozenset(),
             lapses={peer: report.progress.lapses for peer, report in reports.items()},
             stall_s=self.job.run.peer_deadline,
         )

@@ -57,6 +57,7 @@ class Tuner(StepTimes):
         steps, done: the steps that are left, and those before them.
         present: the choice in force, if any.
         arriving: the members that have been catching up in order to take part in it.
+        without_data: the members that get no samples, because they have no block of the corpus yet.
         lapses, stall_s: how often the members lose each other, and how long it takes them to notice.
     """
 
@@ -69,12 +70,13 @@ class Tuner(StepTimes):
     holders: Holders = field(default_factory=Holders)
     present: Choice | None = None
     arriving: frozenset[Peer] = frozenset()
+    without_data: frozenset[Peer] = frozenset()
     lapses: Intervals = field(default_factory=dict[Peer, dict[Peer, float]])
     stall_s: float = 0.0
 
     def choose(self) -> Choice:
         if self.fixed is None:
-            shares = self.shares_among(list(self.speeds))
+            shares = self.shares_among(self._eligible)
             compute_s = self.compute_s(shares)
             return Choice(shares=shares, options=None, compute_s=compute_s, step_s=compute_s, cost_s=compute_s)
         best: Choice | None = None
@@ -144,6 +146,11 @@ class Tuner(StepTimes):
 
     # ---------------------------------------------------------------------------------------------------- divisions
 
+    @property
+    def _eligible(self) -> list[Peer]:
+        """The members that may get samples."""
+        return [peer for peer in self.speeds if peer not in self.without_data] or [*self.speeds]
+
     def _divisions(self) -> Iterator[tuple[float, dict[Peer, int]]]:
         """The shares that are tried, each after a rank that neither they nor later ones can beat. Where the host gets
         no samples, it is tried both as a spare and on standby."""
@@ -152,7 +159,8 @@ class Tuner(StepTimes):
         if (present := self.present) is not None and required <= present.shares.keys() <= self.speeds.keys():
             has_source = not holders.sources or not present.shares.keys().isdisjoint(holders.sources)
             fits_batch = sum(present.shares.values()) == round(present.stride * self.batch)
-            if has_source and fits_batch and present.stride <= self.most_stride:
+            has_data = {*present.workers} <= {*self._eligible}
+            if has_source and has_data and fits_batch and present.stride <= self.most_stride:
                 yield 0.0, dict(present.shares)
         for least_s, workers, stride in self._trials():
             kept = {*workers, *required}
@@ -166,8 +174,8 @@ class Tuner(StepTimes):
     def _subsets(self) -> list[tuple[Peer, ...]]:
         """The first k members in each of `_orders`, with and without the host, and with the present workers first.
         The largest sets come first."""
-        host = self.holders.host
-        fastest = sorted(self.speeds, key=lambda peer: -self.speed_of(peer))
+        fastest = sorted(self._eligible, key=lambda peer: -self.speed_of(peer))
+        host = self.holders.host if self.holders.host in fastest else None
         friends = [peer for peer in fastest if peer != host]
         incumbents = self._present_workers | self.arriving
         by_standing = sorted(fastest, key=lambda peer: (peer not in incumbents, self.holders.missing_share(peer)))

@@ -30,6 +30,7 @@ from shoal.runtime.elastic.decision import Decision
 from shoal.runtime.elastic.layout import Idle, Layout, Member
 from shoal.runtime.elastic.notices import SHOWN, Notice
 from shoal.runtime.elastic.reports import Compute, MemberReport, Reports, servers
+from shoal.runtime.elastic.shards.leasing import in_fixed_order
 from shoal.runtime.elastic.stages import replication, resharding
 from shoal.runtime.elastic.stages.checkpoint_timer import CheckpointTimer
 from shoal.runtime.elastic.stages.forecast import StageForecast
@@ -223,13 +224,24 @@ class Stages(Layout[Shards, Order]):
         if state is not None and state.saved and decision.is_complete:
             await self._hand_over(reports, state)
         if decision.order is None or (decision.lacking and not decision.is_complete):
+            self._begin_supply(reports, decision)
             return await self._idle(reports, state, decision, decision.lacking)
         tag = Tag("decision", decision.step)
         placement = checked(decider, tag, partial(placement_of, decision.order))
         if placement.plan.peers != decision.active:
             raise BadMessage(decider, decision.step, "plan: it is for other members")
         entry = await self._reshard(reports, state, placement, decision.order)
+        self._begin_supply(reports, decision)
         return await self._idle(reports, state, decision, entry) if isinstance(entry, str) else entry
+
+    def _begin_supply(self, reports: Reports[Shards], decision: Decision[Order]) -> None:
+        """A pool keeps the order of a fixed run, so each of its workers needs every block."""
+        if (supply := self._member.supply) is None or decision.is_complete or decision.order is None:
+            return
+        is_worker = self._world.me in decision.active
+        drawn = in_fixed_order(supply.order, decision.step, self._world.me if is_worker else decision.active[0])
+        waiting = [peer for peer in decision.active if reports[peer].stock.has_waited]
+        supply.begin(lambda: drawn, reports, decision, waiting=waiting)
 
     def forecast(self, reports: Reports[Shards], decision: Decision[Order]) -> StageForecast:
         assert self._placement is not None

@@ -8,9 +8,11 @@ from dataclasses import replace
 
 from shoal.core.plan import Plan
 from shoal.core.world import Link, Peer
+from shoal.data.block_leases import BlockOrder
 from shoal.job import Job
 from shoal.runtime.elastic.decision import Decision, Role, Rules, with_absent
 from shoal.runtime.elastic.reports import Reports, agreed_best, servers
+from shoal.runtime.elastic.shards.leasing import in_fixed_order, shortage
 from shoal.runtime.elastic.stages import resharding
 from shoal.runtime.elastic.stages.change_text import describe, describe_lapses
 from shoal.runtime.elastic.stages.machines import Machine, cluster_of
@@ -59,6 +61,10 @@ class StageRules(Rules[Shards, Order]):
             return report.progress.known_epoch, report.progress.admitted, peer in holders, report.held.number
 
         return max(reports, key=knowledge)
+
+    def missing_shards(self, reports: Reports[Shards], decision: Decision[Order], order: BlockOrder) -> str:
+        waiting = [peer for peer in decision.active if reports[peer].stock.has_waited]
+        return shortage(in_fixed_order(order, decision.step, decision.active[0]), order, reports, waiting)
 
     def choose(self, reports: Reports[Shards], previous: Decision[Order] | None) -> Decision[Order]:
         state = newest_state(reports)

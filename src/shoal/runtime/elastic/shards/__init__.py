@@ -1,0 +1,1 @@
+"""How the shards of a corpus reach the members of an elastic run."""

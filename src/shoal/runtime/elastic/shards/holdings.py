@@ -1,0 +1,155 @@
+"""The blocks of the corpus that one member of an elastic run has, is making, or has room for."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TypeVar
+
+from shoal.core.world import World
+from shoal.runtime.elastic.reports import Stock
+from shoal.runtime.elastic.transfers import DISK
+from shoal.runtime.loop.shard_cache import ShardCache
+
+T = TypeVar("T")
+ORIGIN_RETRY_S = 120.0
+"""The pause before a shard that could not be made is tried again."""
+
+
+class Holdings:
+    """A `ShardCache` in terms of whole blocks.
+
+    Args:
+        note: shows a line to the user.
+        keeps: as in `Stock`, while there is room.
+    """
+
+    def __init__(self, world: World, cache: ShardCache, note: Callable[[str], None], *, keeps: bool) -> None:
+        self._world = world
+        self._cache = cache
+        self._index = cache.index
+        self._note = note
+        self._keeps = keeps
+        self.blocks: set[int] = set()
+        """Those that are complete."""
+        self._making: list[int] = []
+        self._failed_shard: int | None = None
+        """The last that this origin could not make. Until it makes one, it gets its blocks like any other member."""
+        self._trial: int | None = None
+        """The shard with which it has tried again."""
+        self._retry_at = math.inf
+        self._has_reported_disk = False
+
+    @property
+    def is_origin(self) -> bool:
+        return self._cache.is_origin and self._failed_shard is None
+
+    def stock(self, *, has_waited: bool) -> Stock:
+        blocks = tuple(sorted(self.blocks))
+        return Stock(blocks=blocks, is_origin=self.is_origin, keeps=self._keeps, has_waited=has_waited)
+
+    async def scan(self) -> None:
+        """Look at the disk, which other workers of this machine may have changed."""
+        numbers = range(len(self._index.blocks))
+        self.blocks = await self._on_disk(lambda: {block for block in numbers if self._is_complete(block)})
+
+    async def _on_disk(self, work: Callable[[], T]) -> T:
+        return await self._world.run(work, DISK) if self._world.numeric else work()
+
+    def check(self, block: int) -> bool:
+        """Whether `block` is complete on the disk now."""
+        is_complete = self._is_complete(block)
+        (self.blocks.add if is_complete else self.blocks.discard)(block)
+        return is_complete
+
+    def _is_complete(self, block: int) -> bool:
+        return all(map(self._cache.has, self._index.blocks[block].shards))
+
+    def _missing(self, block: int) -> list[int]:
+        return [shard for shard in self._index.blocks[block].shards if not self._cache.has(shard)]
+
+    def progress(self, blocks: Sequence[int]) -> tuple[int, int]:
+        """The bytes of `blocks` that are here, and all of them."""
+        shards = [shard for block in blocks for shard in self._index.blocks[block].shards]
+        return self._bytes([*filter(self._cache.has, shards)]), self._bytes(shards)
+
+    def _bytes(self, shards: Sequence[int]) -> int:
+        return sum(map(self._index.shard_bytes, shards))
+
+    # --------------------------------------------------------------------------------------------------- at an origin
+
+    def make(self, blocks: Sequence[int]) -> None:
+        """Have these made next, in the background."""
+        if not {*blocks} <= {*self._making}:
+            self._making = [*blocks]
+            self._cache.prepare([shard for block in blocks for shard in self._missing(block)])
+
+    def poll(self) -> bool:
+        """Whether a block has been made, or this member has stopped or resumed being an origin."""
+        if self._failed_shard is not None:
+            return self._has_recovered(self._failed_shard)
+        making = self._making
+        self._making = [block for block in making if not self.check(block)]
+        for shard in (shard for block in self._making for shard in self._missing(block)):
+            if self.has_failed(shard):
+                return True
+        return making != self._making
+
+    def _has_recovered(self, failed_shard: int) -> bool:
+        cache = self._cache
+        if self._trial is not None and cache.has(self._trial):
+            self._failed_shard = self._trial = None
+            return True
+        if self._world.now() >= self._retry_at:
+            self._retry_at = self._world.now() + ORIGIN_RETRY_S
+            candidates = (failed_shard, *reversed(range(len(self._index.shards))))  # a member may have sent the first
+            self._trial = next((shard for shard in candidates if not cache.has(shard)), None)
+            cache.prepare([] if self._trial is None else [self._trial])
+        return False
+
+    def has_failed(self, shard: int) -> bool:
+        """Whether `shard` could not be made. This member is then no origin for the time being."""
+        if not (why := self._cache.failure(shard)):
+            return False
+        is_first_time = math.isinf(self._retry_at)
+        self._failed_shard = shard
+        self._making = []
+        self._retry_at = self._world.now() + ORIGIN_RETRY_S
+        if is_first_time:
+            self._note(f"this machine cannot read the corpus, and gets it from other members if they have it: {why}")
+        return True
+
+    # ------------------------------------------------------------------------------------------------------ receiving
+
+    def next_shards(self, block: int, nbytes: float) -> list[int]:
+        """The first shards that `block` lacks, until they add up to `nbytes`."""
+        shards: list[int] = []
+        for shard in self._missing(block):
+            if self._bytes(shards) < nbytes:
+                shards.append(shard)
+        if not shards:
+            self.blocks.add(block)
+        return shards
+
+    async def make_room(self, shards: Sequence[int], dispensable: Callable[[], list[int]], *, is_urgent: bool) -> bool:
+        """Whether to fetch `shards`. For urgent ones, `dispensable` blocks are deleted in their order if need be."""
+        excess = self._bytes(shards) - await self._on_disk(self._cache.room_bytes)
+        if excess <= 0:
+            return True
+        if self._keeps:
+            self._keeps = False
+            self._note("the disk is nearly full, so this machine keeps only the shards that it trains on next")
+        for block in dispensable() if is_urgent else ():
+            if excess > 0 and block in self.blocks:
+                deleted = self._index.blocks[block].shards
+                self.blocks.discard(block)
+                excess -= self._bytes(deleted)
+                await self._on_disk(partial(self._cache.remove, deleted))
+        return is_urgent
+
+    def record_full_disk(self, error: OSError) -> None:
+        self._keeps = False
+        if not self._has_reported_disk:
+            self._has_reported_disk = True
+            self._note(f"shards cannot be stored: {error.strerror}; this member trains again once there is space")

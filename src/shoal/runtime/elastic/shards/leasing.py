@@ -1,0 +1,75 @@
+"""What the members' shards allow in a membership epoch, as pure functions of their reports."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from shoal.core.world import Peer
+from shoal.data import Drawn, Leases
+from shoal.data.block_leases import BlockOrder, Claim, blocks_for_step, with_block_leases
+from shoal.runtime.elastic.decision import with_absent
+from shoal.runtime.elastic.reports import Reports, Stock
+from shoal.utils.text import names, size
+
+BLOCKS_AHEAD = 3
+"""A worker fetches so many of its next blocks at once, including the one that it trains on."""
+
+
+def stocks_of(reports: Reports[Any]) -> dict[Peer, Stock]:
+    return {peer: report.stock for peer, report in reports.items()}
+
+
+def obtainable(order: BlockOrder, stocks: Mapping[Peer, Stock]) -> Collection[int]:
+    """The blocks that some member can supply."""
+    if any(stock.is_origin for stock in stocks.values()):
+        return range(len(order.index.blocks))
+    return {block for stock in stocks.values() for block in stock.blocks}
+
+
+def without_data(order: BlockOrder, leases: Leases, stocks: Mapping[Peer, Stock]) -> frozenset[Peer]:
+    """The members that would have to wait for a block before their first step."""
+    remaining = {*order.blocks_of(order.rest_of_pass(leases))}
+    return frozenset(
+        peer
+        for peer, stock in stocks.items()
+        if remaining.isdisjoint(stock.blocks) and (stock.has_waited or not stock.is_origin)
+    )
+
+
+def leased(
+    drawn: Drawn, order: BlockOrder, stocks: Mapping[Peer, Stock], earlier: Mapping[Peer, tuple[Drawn, int]]
+) -> Drawn:
+    """`drawn` with whole blocks for each worker.
+
+    Args:
+        earlier: member → the samples of its last epoch, and the steps that it has done.
+    """
+    claims: dict[Peer, Claim] = {}
+    for peer in sorted(stocks, key=lambda peer: -earlier[peer][1] if peer in earlier else 0):
+        stock = stocks[peer]
+        blocks = order.blocks_of(earlier[peer][0].leased(earlier[peer][1], peer)) if peer in earlier else []
+        can_make_any = stock.is_origin and not stock.has_waited  # so it leaves the others the blocks that they have
+        claims[peer] = Claim(leased=blocks, held={*(blocks[:BLOCKS_AHEAD] if can_make_any else stock.blocks)})
+    return with_block_leases(drawn, order, claims, obtainable(order, stocks))
+
+
+def in_fixed_order(order: BlockOrder, step: int, reader: Peer) -> Drawn:
+    """The samples of a pool from `step` on, all of which `reader` needs."""
+    return Drawn(leases=Leases(step * order.batch), since=step, shares=((step, {reader: order.batch}),))
+
+
+def shortage(drawn: Drawn, order: BlockOrder, reports: Reports[Any], waiting: Collection[Peer]) -> str:
+    """Why the first step of `drawn` cannot be taken yet; empty if it can.
+
+    Args:
+        waiting: the workers that lack their first block.
+    """
+    available = obtainable(order, stocks_of(reports))
+    if any(block not in available for block in blocks_for_step(drawn, order, drawn.since)):
+        missing = [block for block in order.blocks_of(order.rest_of_pass(drawn.leases)) if block not in available]
+        missing = missing or [block for block in range(len(order.index.blocks)) if block not in available]
+        hosts = {host for report in reports.values() for host in report.progress.attendance.hosts}
+        lacking = f"none of those present has the remaining {size(order.bytes_of(missing))} of the corpus"
+        return with_absent(lacking, hosts - reports.keys())
+    return f"the next shards of the corpus have yet to reach {names(sorted(waiting))}" if waiting else ""

@@ -1,0 +1,56 @@
+"""The shards of a corpus that a member of an elastic run has on its disk. The launcher supplies the implementation."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from shoal.data.shards import Index
+
+
+class ShardCache(Protocol):
+    """Shards are named by their numbers in `index`. Methods that move their bytes are called inside a computation,
+    except in timing mode."""
+
+    @property
+    def index(self) -> Index: ...
+
+    @property
+    def is_origin(self) -> bool:
+        """Whether this machine can make any shard, from its own files or from the Hub."""
+        ...
+
+    def has(self, shard: int) -> bool: ...
+
+    def prepare(self, shards: Sequence[int]) -> None:
+        """At an origin, make these next, in the background."""
+        ...
+
+    def failure(self, shard: int) -> str:
+        """Why the last attempt to make `shard` has failed; empty if none has."""
+        ...
+
+    def read(self, shard: int) -> bytes:
+        """The file of a shard.
+
+        Raises:
+            OSError: it is gone.
+        """
+        ...
+
+    def put(self, shard: int, content: bytes) -> None:
+        """Store the file of a shard that another member has sent.
+
+        Raises:
+            ValueError: it is damaged, or of another shard.
+            OSError: the disk is full.
+        """
+        ...
+
+    def remove(self, shards: Sequence[int]) -> None:
+        """Delete these, except those with which a model is timed."""
+        ...
+
+    def room_bytes(self) -> float:
+        """How much may be added without taking the space that the run needs otherwise."""
+        ...
