@@ -18,10 +18,10 @@ _ALPHABETS = {
 KINDS = tuple(_ALPHABETS)
 
 
-def shrink(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let 30 kB be a large corpus, with shards of 4 kB and blocks of 100 kB."""
+def shrink(monkeypatch: pytest.MonkeyPatch, shard_bytes: int = 4096) -> None:
+    """Let 30 kB be a large corpus, by default with shards of 4 kB and blocks of 100 kB."""
     monkeypatch.setattr(surveying, "SMALL_BYTES", 30_000)
-    monkeypatch.setattr(surveying, "shard_bytes", lambda total_bytes: 4096)
+    monkeypatch.setattr(surveying, "shard_bytes", lambda total_bytes: shard_bytes)
     monkeypatch.setattr(surveying, "HELD_OUT_BYTES", 20_000)
 
 

@@ -21,21 +21,21 @@ pytestmark = pytest.mark.system
 Shoal = Callable[..., Any]
 RUN = "runs/job-virtual/1"
 STEPS = 6
-"""They take the first three of a dozen blocks."""
+"""They take about three of the corpus's forty blocks."""
 
 
 @pytest.fixture(autouse=True)
 def _project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    shrink(monkeypatch)
+    shrink(monkeypatch, 512)
     monkeypatch.setattr(indexing, "BLOCK_SHARDS", 2)
     monkeypatch.setattr(indexing, "FEWEST_BLOCK_SHARDS", 2)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    write_texts(tmp_path / "project" / "text", 6, 16_000)
+    write_texts(tmp_path / "project" / "text", 6, 7000)
     monkeypatch.chdir(tmp_path / "project")
     keys = {"model.args.width": 8, "model.args.layers": 1, "model.args.heads": 1, "plan.execution": "modules"}
-    keys |= {"data.source": "shards", "data.files": ["text"], "data.sequence": 64, "batch.size": 64}
+    keys |= {"data.source": "shards", "data.files": ["text"], "data.sequence": 32, "batch.size": 16}
     keys |= {"run.steps": STEPS, "run.sample": 0, "run.eval_batches": 1, "run.log_every": 1, "run.precision": "float64"}
-    write_job(Path(), keys | {"schedule.warmup": 0, "batch.micro": 32})
+    write_job(Path(), keys | {"schedule.warmup": 0, "batch.micro": 16})
 
 
 def final_loss(shoal: Shoal, *words: object) -> float:

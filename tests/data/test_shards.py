@@ -25,6 +25,7 @@ from shoal.data.packing import IGNORE
 from shoal.data.shards import Index, MissingShardError, ShardedCorpus, records, store, survey
 from shoal.data.shards.index import window_of
 from shoal.data.shards.parts import Part
+from shoal.data.shards.tokenising import tokens_of
 from shoal.errors import Notice, UserError
 
 TEXTS = [text_of(KINDS[number % 4], 300, number) for number in range(150)]
@@ -42,14 +43,13 @@ def _small_limits(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[N
 def tokenised(monkeypatch: pytest.MonkeyPatch) -> list[Part]:
     """The parts that have been tokenised."""
     parts = list[Part]()
-    original = store.tokens_of
 
-    def tokens_of(part: Part, *others: Any) -> Any:
-        made = list(original(part, *others))
+    def counting(part: Part, *others: Any) -> Any:
+        made = list(tokens_of(part, *others))
         parts.append(part)
         return made
 
-    monkeypatch.setattr(store, "tokens_of", tokens_of)
+    monkeypatch.setattr(store, "tokens_of", counting)
     return parts
 
 
@@ -67,9 +67,18 @@ def load(*files: str, **given: Any) -> ShardedCorpus:
 
 
 def training_text(corpus: ShardedCorpus) -> bytes:
-    """The tokens of all training shards, in the order of the files."""
-    numbers = [number for number in range(len(corpus.index.shards)) if number != corpus.index.held_out]
-    return b"".join(corpus.store.read(number).tobytes() for number in numbers)
+    """The stored tokens of all training shards, decoded, with their parts in the order of the files."""
+    index = corpus.index
+    texts = []
+    for number in {*range(len(index.shards))} - {index.held_out}:
+        row = corpus.store.read(number).tolist()
+        for part in index.shards[number].parts:
+            count = sum(map(len, tokens_of(part, index, corpus.tokenizer)))
+            place = [part.place.get(key) for key in ("group", "rows", "range")]
+            texts.append((part.file, place, corpus.decode(row[:count]).encode()))
+            del row[:count]
+        assert not row
+    return b"".join(text for *_, text in sorted(texts))
 
 
 def joined(texts: list[str]) -> bytes:
@@ -128,17 +137,18 @@ def test_no_token_of_unlike_files_is_a_target_twice_and_few_are_skipped() -> Non
         total += len(row)
     assert counted > 0.98 * total
     assert counted > 0.9 * len(corpus.train) * 128
-    shards = (corpus.decode(corpus.store.read(number).tolist()) for number in range(len(index.shards)))
-    assert "".join(shards) == "".join(f"{path.read_text(encoding='utf-8')}<|endoftext|>" for path in paths)
+    assert training_text(corpus) == b"".join(path.read_bytes() + b"<|endoftext|>" for path in paths)
 
 
 def test_every_block_has_text_from_all_over_the_corpus() -> None:
-    write_texts(Path("text"), 20, 25_000)
+    Path("text").mkdir()
+    for number in range(16):
+        Path(f"text/{number:02}.txt").write_bytes(text_of(KINDS[number // 4], 25_000, number).encode())
     index = load().index
     assert len(index.blocks) > 2
     for block in index.blocks:
-        quarters = Counter(4 * number // len(index.shards) for number in block.shards)
-        assert all(abs(quarters[quarter] - len(block.shards) / 4) <= 2 for quarter in range(4))
+        files = Counter(part.file for number in block.shards for part in index.shards[number].parts)
+        assert len(files) == 16 and max(files.values()) < files.total() / 8
 
 
 def test_a_small_corpus_is_shuffled_as_a_whole() -> None:
@@ -195,7 +205,7 @@ def test_a_new_file_of_one_line_changes_about_one_shard(tokenised: list[Part], n
     after = load()
     assert b"one more line" in training_text(after) + after.held_out.tokens.tobytes()
     held_out = after.index.shards[-1].parts
-    assert sum(part.bytes for part in tokenised if part not in held_out) <= 3 * after.index.reading.part_bytes
+    assert sum(part.bytes for part in tokenised if part not in held_out) <= 3 * after.index.reading.shard_bytes
     assert len(after.index.shards) > 15
 
 
@@ -206,7 +216,7 @@ def test_an_interruption_keeps_the_finished_shards_and_leaves_nothing_else(
     counting = store.tokens_of
 
     def interrupted(*arguments: Any) -> Any:
-        if len(tokenised) >= 5:
+        if len(tokenised) >= 25:
             raise KeyboardInterrupt
         return counting(*arguments)
 

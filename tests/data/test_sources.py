@@ -93,7 +93,7 @@ def test_a_source_of_ones_own_gets_what_it_asks_for(folder: Path) -> None:
         (
             "stdlibb",
             {},
-            r"data.source: no such source, got 'stdlibb'; write \"stdlib\", \"files\", \"shards\", \"records\", \"tokens\" or",
+            r"data.source: no such source, got 'stdlibb'; write \"stdlib\", \"files\", \"shards\", \"records\"",
         ),
         (
             "files",

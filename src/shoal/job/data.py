@@ -107,7 +107,7 @@ class Data(Table):
         examples=[["question", "answer"]],
         description='For source = "records": the field that holds the text or the chat messages, or the prompt fields'
         " followed by the answer field (default: recognised by their names)."
-        ' For "shards": the field that holds the text.',
+        ' For "shards": the fields that are joined to a text, or the one with token ids.',
     )
     template: str | None = Field(
         default=None,

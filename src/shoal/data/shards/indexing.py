@@ -74,7 +74,7 @@ def _blocks(survey: Survey) -> list[list[int]]:
     usual = surveying.usual_ones(sizes)
     count = 1
     if survey.bytes > surveying.SMALL_BYTES:
-        wanted = round(sum(sizes[number] for number in usual) / (BLOCK_SHARDS * survey.reading.part_bytes))
+        wanted = round(sum(sizes[number] for number in usual) / (BLOCK_SHARDS * survey.reading.shard_bytes))
         count = max(1, min(wanted, len(usual) // FEWEST_BLOCK_SHARDS))
     blocks = [[usual[place] for place in block] for block in _dealt(len(usual), count)]
     return blocks + [[number] for number in sorted({*range(len(sizes))} - {*usual})]

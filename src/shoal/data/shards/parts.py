@@ -31,6 +31,7 @@ class Reading(Stored):
         records: the files hold records. Otherwise a file of JSON is text like any other.
         arrays: the files are arrays of ready token ids.
         part_bytes: the size at which a reader should cut an input.
+        shard_bytes: the size to which parts are grouped.
     """
 
     fields: tuple[str, ...] | None = None
@@ -38,6 +39,7 @@ class Reading(Stored):
     records: bool = False
     arrays: bool = False
     part_bytes: int = Field(default=1 << 18, ge=1)
+    shard_bytes: int = Field(default=1 << 18, ge=1)
 
 
 class Part(Stored):

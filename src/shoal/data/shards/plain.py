@@ -6,14 +6,13 @@ from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 
-from shoal.data import documents
+from shoal.data import compressed, documents
 from shoal.data.documents import BYTES
 from shoal.data.shards import unpacking
 from shoal.data.shards.parts import Part, Reading
 from shoal.data.shards.readers import LINE_BYTES, NOT_TEXT, UnusableFileError, boundary_before
 
 REMOTE = False
-_USUAL_COMPRESSION = 4
 
 
 def accepts(name: str, reading: Reading) -> bool:
@@ -22,7 +21,8 @@ def accepts(name: str, reading: Reading) -> bool:
 
 def parts(name: str, reading: Reading) -> Iterator[Part]:
     path = Path(name)
-    if reading.encoding != BYTES and path.stat().st_size * _USUAL_COMPRESSION > reading.part_bytes:
+    is_small = path.stat().st_size * unpacking.USUAL_COMPRESSION <= reading.shard_bytes
+    if reading.encoding != BYTES and not is_small:
         document = documents.document_in(unpacking.decompressed(path), reading.encoding)
     else:
         document = documents.document_in(path, reading.encoding)
@@ -31,7 +31,7 @@ def parts(name: str, reading: Reading) -> Iterator[Part]:
     place = {"codec": document.codec, "skip": document.skip, "damaged": document.damaged}
     place = {key: value for key, value in place.items() if value}
     count = round(document.size / reading.part_bytes)
-    if count <= 1:
+    if count <= 1 or (is_small and compressed.plain_name(path) != path):
         yield Part(reader="plain", file=name, place=place, bytes=document.size)
         return
     source = _seekable(path, document.codec, document.skip)

@@ -28,9 +28,8 @@ from shoal.data.shards.readers import NOT_TEXT, UnusableFileError
 from shoal.errors import UserError
 
 REMOTE = False
-LARGEST_GROUP_BYTES = 1 << 25
+LARGEST_GROUP_BYTES = 1 << 23
 """A larger row group would take too much memory and time for each of its parts."""
-_USUAL_COMPRESSION = 4
 
 
 def accepts(name: str, reading: Reading) -> bool:
@@ -54,7 +53,7 @@ def parts(name: str, reading: Reading) -> Iterator[Part]:
     path = Path(name)
     part = partial(Part, reader="records", file=name)
     size = path.stat().st_size
-    if size * _USUAL_COMPRESSION <= reading.part_bytes:
+    if size * unpacking.USUAL_COMPRESSION <= reading.shard_bytes:
         yield part(bytes=size)
     elif path.suffix.lower() == ".parquet" and (groups := _row_groups(path, reading)) is not None:
         for group, (rows, nbytes) in enumerate(groups):
@@ -104,7 +103,7 @@ def _fields_of_lines(path: Path, reading: Reading) -> list[str] | None:
     if formats.reader(path) is not json_values.read or reading.encoding is not None:
         return None
     with compressed.opened(path) as file:
-        line = file.readline(LARGEST_GROUP_BYTES)
+        line = file.readline(json_values.MOST)
     with suppress(ValueError, RecursionError, UserError):
         record = json.loads(line.decode("utf-8-sig"), strict=False)
         if isinstance(record, Mapping):

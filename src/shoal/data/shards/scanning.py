@@ -63,7 +63,7 @@ class Scanner:
         self._reading = reading
         self._total_bytes = total_bytes
         self._done_bytes = 0
-        self._next_excerpt = reading.part_bytes // EXCERPTS // 2
+        self._next_excerpt = reading.shard_bytes // EXCERPTS // 2
         self._trained = set[str]()
 
     def scan(self, paths: Sequence[Path], *, held_out: bool = False) -> list[Scanned]:
@@ -145,6 +145,6 @@ class Scanner:
             places = (max(0, at - LEAD_BYTES), at, at + EXCERPT_BYTES)
             first, start, stop = (character_start(text, place) for place in places)
             excerpts.append((text[first:start].decode(errors="replace"), text[start:stop].decode(errors="replace")))
-            self._next_excerpt += max(1, self._reading.part_bytes // EXCERPTS)
+            self._next_excerpt += max(1, self._reading.shard_bytes // EXCERPTS)
         self._next_excerpt -= len(text)
         return excerpts

@@ -13,7 +13,7 @@ from pydantic import Field
 
 from shoal.data import documents, formats, token_arrays, tokens
 from shoal.data.accounting import Accounting
-from shoal.data.shards import readers
+from shoal.data.shards import grouping, readers, unpacking
 from shoal.data.shards.parts import LARGE_BYTES, Reading, Shard, Stored, hash_of
 from shoal.data.shards.readers import NOT_TEXT
 from shoal.data.shards.scanning import NOT_RECORDS, Scanned, Scanner
@@ -22,12 +22,14 @@ from shoal.errors import UserError
 from shoal.utils import cache
 from shoal.utils.files import write_whole
 
-FORMAT = 1
+FORMAT = 2
 """Cache version. Increase it when the same files would give other shards."""
 SUFFIX = ".survey"
 SMALL_BYTES = 16 * 10**6
 """A corpus of up to this much text is tokenised at once, and shuffled as a whole."""
 LEAST_SHARD_BYTES = 1 << 18
+SHARD_PARTS = 8
+"""The parts of a shard in a larger corpus. With fewer, a block has too few topics; see benchmarks/large_corpus.py."""
 HELD_OUT_BYTES = 2 * 10**6
 """The most that a larger corpus holds out. Validation files may have twice as much."""
 _SOURCES = {False: 128, True: 8}
@@ -62,7 +64,7 @@ class Measured(Stored):
 
 
 class Survey(Stored):
-    """The shards of a corpus, in the order of its files.
+    """The shards of a corpus. Those of a small one are in the order of its files.
 
     Args:
         key: a hash of the files' paths, sizes and times, and of the settings.
@@ -179,12 +181,16 @@ def _survey(
     total_bytes = sum(path.stat().st_size for path in (*splits.train, *splits.validation))
     records = reading.fields is not None or all(map(formats.reader, splits.train))
     arrays = reading.encoding is None and bool(splits.train) and all(map(token_arrays.is_token_array, splits.train))
-    reading = reading.model_copy(update={"records": records, "arrays": arrays, "part_bytes": shard_bytes(total_bytes)})
+    size = shard_bytes(total_bytes)
+    may_be_large = total_bytes * unpacking.USUAL_COMPRESSION > SMALL_BYTES
+    sizes = {"shard_bytes": size, "part_bytes": size // SHARD_PARTS if may_be_large else size}
+    reading = reading.model_copy(update={"records": records, "arrays": arrays, **sizes})
     scanner = Scanner(splits, reading, total_bytes)
     train = scanner.scan(splits.train) + _listed(remote[0], reading)
     if not train:
         _refuse_empty(splits.train, scanner.accounting)
-    groups = list(_grouped(train, reading.part_bytes))
+    is_scattered = not remote[0] and sum(each.bytes for each in train) > SMALL_BYTES
+    groups = grouping.scattered(train, size) if is_scattered else list(grouping.neighbouring(train, size))
     validation = bool(splits.validation or remote[1])
     if validation:
         held = _bounded(scanner.scan(splits.validation, held_out=True) + _listed(remote[1], reading))
@@ -227,29 +233,6 @@ def _refuse_empty(paths: Sequence[Path], accounting: Accounting) -> NoReturn:
     if NOT_TEXT in accounting.dropped:
         documents.refuse_binary([path for path in paths if path.stat().st_size])
     raise UserError("there is no text", key="data.files", hint="are the files or their texts empty?")
-
-
-def _grouped(parts: Sequence[Scanned], size: int) -> Iterator[list[Scanned]]:
-    """Neighbouring parts in groups of about `size` bytes.
-
-    A part's hash decides whether a group ends with it, so that a new file changes only the groups near it.
-    """
-    group = list[Scanned]()
-    nbytes = 0
-    for each in parts:
-        if group and each.bytes >= size // 2:
-            yield group
-            group = []
-            nbytes = 0
-        group.append(each)
-        nbytes += each.bytes
-        is_end = int(hash_of(each.part.identity)[:8], 16) / 16**8 < 2 * each.bytes / size
-        if nbytes >= 2 * size or (nbytes >= size // 2 and is_end):
-            yield group
-            group = []
-            nbytes = 0
-    if group:
-        yield group
 
 
 def _take_held_out(groups: Sequence[list[Scanned]], share: float) -> list[Scanned]:

@@ -13,6 +13,8 @@ from shoal.utils.files import writing
 from shoal.utils.system import locked
 
 SUFFIX = ".unpacked"
+USUAL_COMPRESSION = 4
+"""The ratio by which text is compressed, to judge a file before it is read."""
 
 
 def cached_copy(path: Path, settings: object, content: Callable[[], Iterable[bytes]]) -> Path:
