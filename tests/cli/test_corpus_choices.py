@@ -102,6 +102,21 @@ def test_project_is_read_without_its_environment():
     assert sum(each.count for each in loading.load_corpus(job).accounting.kept.values()) == len(TEXTS) + 1
 
 
+def test_finetune_leaves_out_or_names_an_environment_and_a_resumed_run_keeps_its_files():
+    write({"code/a.py": PROSE * 100, "code/.gitignore": "venv/", "code/venv/b.py": PROSE * 200})
+    reasons = {}
+    for model in ("llama", "bert"):
+        (source,) = [each for each in finetuning.choose(model, ["code"], trains=False) if each.key == "data.source"]
+        reasons[source.value] = source.reason
+    assert reasons["shards"] == "1 file of plain text, without code/venv (listed in .gitignore)"
+    assert "and also those in code/venv (listed in .gitignore)" in reasons["files"]
+
+    stored = finetuning.chosen_job(finetuning.choose("llama", ["code"], ["data.source=files"], trains=False))
+    write({"runs/code/1/job.toml": jobs.dump(stored)})
+    resumed = finetuning.chosen_job(finetuning.choose("llama", ["code"], resumed_in=Path("runs"), trains=False))
+    assert resumed.data == stored.data and len(loading.load_corpus(resumed).rows.train) > 200 * len(PROSE.split())
+
+
 @pytest.mark.parametrize("data", [["set"], ["set/train.bin"], ["set/train.bin", "set/val.bin"]])
 def test_folder_of_nanogpt_gives_its_two_splits(data):
     write({"set/train.bin": IDS, "set/val.bin": IDS[:300], "set/input.txt": PROSE, "set/prepare.py": "import os"})

@@ -96,7 +96,7 @@ def test_the_sequence_holds_the_records_but_not_an_outlier(home):
     save_model(home / "model", "llama", max_position_embeddings=16)
     assert chosen()["data.sequence"] == 16
     (home / "prose.txt").write_text("the cod swims . " * 400)
-    assert chosen(data="prose.txt").items() >= {"data.source": "files", "data.sequence": 16}.items()
+    assert chosen(data="prose.txt").items() >= {"data.source": "shards", "data.sequence": 16}.items()
 
 
 def test_a_step_has_at_most_eight_records_unless_more_workers_need_samples(home):

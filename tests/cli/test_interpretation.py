@@ -159,7 +159,7 @@ def test_folder_of_records_and_notes_gives_both_commands(readings, guess):
     for number in range(4):
         Path(f"all/{number}.md").write_text(PROSE * (50 + number))
     records, notes = readings("llama", "all")
-    assert (records["data.source"], notes["data.source"], notes["data.files"]) == ("records", "files", ["all/**/*.md"])
+    assert (records["data.source"], notes["data.source"], notes["data.files"]) == ("records", "shards", ["all/**/*.md"])
     for number in range(4):
         Path(f"all/{number}.md").unlink()
     assert guess("llama", "all")["data.source"] == "records"
@@ -184,7 +184,7 @@ def test_source_files_of_any_language_beside_a_table_give_both_commands(readings
 def test_settings_of_a_project_are_not_its_records(guess):
     write_sources(".java")
     Path("code/package.json").write_text('{"name": "cod", "private": true}')
-    assert guess("llama", "code")["data.source"] == "files"
+    assert guess("llama", "code")["data.source"] == "shards"
 
 
 def test_script_and_checksums_beside_records_are_not_their_text(guess):
@@ -205,7 +205,7 @@ def test_model_decides_between_notes_and_their_pictures(guess):
     write_images(Path("notes"), 3)
     Path("notes/a.md").write_text(PROSE * 200)
     Path("notes/settings.json").write_text('{"theme": "dark"}')
-    assert guess("llama", "notes")["data.source"] == "files"
+    assert guess("llama", "notes")["data.source"] == "shards"
     assert guess("vit", "notes")["data.source"] == "images"
 
 

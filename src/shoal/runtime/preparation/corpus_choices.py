@@ -60,7 +60,7 @@ def is_corpus(job: Job, contents: Contents, *, are_records: bool) -> bool:
             raise UserError(problem, key="DATA", hint="name the text from which they were made")
         return False
     if is_tokenised or not are_records:
-        return is_tokenised
+        return True
     return contents.table_bytes >= LARGE_BYTES and bool(samples) and all(is_raw_text(job, each) for each in samples)
 
 
