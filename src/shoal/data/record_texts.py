@@ -73,7 +73,8 @@ def _known_fields(records: Records, there: Sequence[str], name: str) -> list[str
                 systems = [key for key in there if plain(key) in SYSTEMS]
                 contexts = [key for key in there if plain(key) in CONTEXTS and key not in form]
                 return [*systems, *form[:-1], *contexts, form[-1]]
-            if plain(form[0]) in _KNOWN or any(is_messages(unpacked(record.get(form[0]))) for record in records):
+            values = (record.get(key) for key in form for record in records)
+            if any(plain(key) in _KNOWN for key in form) or any(is_messages(unpacked(value)) for value in values):
                 return [*form]
     return []
 

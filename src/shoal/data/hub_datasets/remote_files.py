@@ -27,10 +27,10 @@ REQUEST_BYTES = 1 << 23
 _CHUNK = 1 << 16
 
 
-class RemoteFile(BaseModel):
+class RemoteFile(BaseModel, frozen=True):
     """A file on this machine's Hub. The values may come from another member, so none can lead to another address."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
+    model_config = ConfigDict(extra="forbid", strict=True)
     repository: str = Field(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.-]{0,95}/[A-Za-z0-9_][A-Za-z0-9_.-]{0,95}$")
     commit: str = Field(pattern=r"^[0-9a-f]{40}$")
     path: str = Field(max_length=1024)

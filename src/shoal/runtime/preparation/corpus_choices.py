@@ -116,7 +116,7 @@ def shard_choices(job: Job, command: Command) -> Choices:
     contents = Contents.of(local) if local else None
     if contents is None:
         return _of_records(job, "read on the Hub, as the run needs it", with_files=False)
-    remark = contents.remark(left_out=True)
+    remark = contents.left_out
     if are_arrays(job, contents.paths):
         return {"data.source": (SHARDS, f"{plural(len(contents.paths), 'file')} of ready tokens")}
     if contents.has_only_images:

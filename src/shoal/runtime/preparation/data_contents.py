@@ -71,9 +71,9 @@ class Contents:
     ignored: Mapping[Path, str]
 
     @classmethod
-    def of(cls, patterns: Sequence[str]) -> Contents:
+    def of(cls, patterns: Sequence[str], *, ignoring: bool = True) -> Contents:
         """Patterns are relative to the working folder. Raises a `UserError` if one matches no file."""
-        paths, ignored = search(patterns, Path.cwd(), key="DATA", ignoring=True)
+        paths, ignored = search(patterns, Path.cwd(), key="DATA", ignoring=ignoring)
         images = [path for path in paths if path.suffix.lower() in IMAGE_FORMATS]
         tables = [path for path in paths if formats.reader(path) and not formats.is_metadata(path)]
         others = [path for path in paths if path.suffix.lower() not in IMAGE_FORMATS and not formats.reader(path)]
@@ -116,12 +116,16 @@ class Contents:
         }
         raise ambiguous(problem, readings)
 
-    def remark(self, *, left_out: bool) -> str:
-        """The end of a sentence that names the ignored folders, and says whether they are `left_out` or read."""
-        if not self.ignored:
-            return ""
-        folders = ignored_folders.describe(self.ignored, Path.cwd())
-        return f", without {folders}" if left_out else f", and also those in {folders}; name less to leave them out"
+    @property
+    def left_out(self) -> str:
+        """The end of a sentence that names the ignored folders."""
+        return f", without {ignored_folders.describe(self.ignored, Path.cwd())}" if self.ignored else ""
+
+    def also_read(self, is_read: Callable[[Path], object]) -> str:
+        """The same for a source that ignores no folder. It names those that have a file for which `is_read` holds."""
+        folders = {folder: reason for folder, reason in self.ignored.items() if any(map(is_read, folder.rglob("*")))}
+        described = ignored_folders.describe(folders, Path.cwd())
+        return f", and also those in {described}; name less to leave them out" if folders else ""
 
 
 def ambiguous(problem: str, readings: Mapping[str, str], *, key: str = "DATA") -> UserError:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from shoal.core.tasks import saved_task, suggested_task, task_of
-from shoal.data import conversion, formats
+from shoal.data import conversion, documents, formats
 from shoal.data.accounting import Accounting
 from shoal.data.content import plain
 from shoal.data.formats import columnar
@@ -107,9 +107,9 @@ def interpret(job: Job, invocation: Invocation, *, source: str | None) -> Choice
 def _source(job: Job, invocation: Invocation, saved: str) -> Choices:
     if corpus_choices.local_files(job) != job.data.files:
         return corpus_choices.shard_choices(job, invocation.with_data)
-    contents = Contents.of(job.data.files)
-    images = contents.images
     takes_images = saved == "image-classification" or job.model.task == "image-classification"
+    contents = Contents.of(job.data.files, ignoring=not takes_images and job.data.fields is None)
+    images = contents.images
     has_most_images = len(images) > max(len(contents.tables), len(contents.texts))
     if images and (takes_images or (_has_image_processor(job) and has_most_images)):
         return {"data.source": ("images", plural(len(images), "image"))}
@@ -122,7 +122,7 @@ def _source(job: Job, invocation: Invocation, saved: str) -> Choices:
     are_records = contents.holds_records(job, invocation.data, invocation.with_data)
     if corpus_choices.is_corpus(job, contents, are_records=are_records):
         return corpus_choices.shard_choices(job, invocation.with_data)
-    remark = contents.remark(left_out=False)
+    remark = contents.also_read(formats.reader if are_records else documents.looks_like_text)
     if are_records:
         return {"data.source": ("records", f"{plural(len(contents.tables), 'file')} of records{remark}")}
     return {"data.source": ("files", f"{plural(contents.text_count, 'file')} of plain text{remark}")}
