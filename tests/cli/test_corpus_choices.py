@@ -144,6 +144,16 @@ def test_finetune_trains_on_ready_tokens_and_resumes(shoal):
     assert corpus.held_out.tokens.tolist() == IDS[:300].tolist() and corpus.index.tokens == len(IDS)
 
 
+def test_pretrain_needs_the_tokenizer_of_ready_tokens(shoal):
+    write({"train.bin": np.tile(IDS, 20), "val.bin": IDS})
+    command = ("pretrain", "train.bin", "--size", "60k", "--steps", 2, "--set", "run.sample=0")
+    ran = shoal(*command)
+    assert ran.status == 2 and ran.err.startswith("shoal: --tokenizer: "), ran.err
+    ran = shoal(*command, "--tokenizer", "llama")
+    assert ran.status == 0, ran.err
+    assert jobs.load("runs/train/1/job.toml").data.validation == ["val.bin"]
+
+
 def test_finetune_takes_records_of_ids_only_for_a_text_generator():
     write_records(Path("a.jsonl"), [{"input_ids": row.tolist()} for row in IDS.reshape(20, -1)])
     chosen = for_finetuning("a.jsonl")
@@ -152,11 +162,11 @@ def test_finetune_takes_records_of_ids_only_for_a_text_generator():
         for_finetuning("a.jsonl", model="bert")
 
 
-@pytest.mark.parametrize("options", [(), ("--dry-run",)])
+@pytest.mark.parametrize("options", [(), ("--dry-run", "--set", 'model.fresh=["*"]')])
 def test_folder_without_weights_is_refused_with_the_way_to_a_new_model(shoal, options):
     shutil.copytree("llama", "empty", ignore=shutil.ignore_patterns("*.safetensors"))
     write({"a.txt": PROSE * 200})
-    ran = shoal("finetune", "empty", "a.txt", "--set", 'model.fresh=["*"]', *options)
+    ran = shoal("finetune", "empty", "a.txt", *options)
     assert ran.status == 2 and "`shoal pretrain DATA --tokenizer empty`" in ran.err and not [*Path().glob("*.toml")]
 
 

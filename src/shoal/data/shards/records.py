@@ -36,17 +36,17 @@ def accepts(name: str, reading: Reading) -> bool:
     return reading.records and formats.reader(Path(name)) is not None and not formats.is_metadata(Path(name))
 
 
-def _fields(names: Collection[str], reading: Reading, file: str) -> list[str]:
-    """The fields to read, given the `names` of those of a file's first record. It may lack some of the job's.
+def _fields(names: Collection[str], given: Sequence[str] | None, file: str) -> list[str]:
+    """The fields to read, given the `names` of those of a file's first record. It may lack some that are `given`.
 
     Raises:
         UserError: it has none of them.
     """
-    there = [field for field in reading.fields or (*TEXTS, IDS[0]) if field in names]
+    there = [field for field in given or (*TEXTS, IDS[0]) if field in names]
     if not there:
-        problem = f'{file} has no field "{(reading.fields or TEXTS)[0]}", only {", ".join(map(repr, list(names)[:8]))}'
+        problem = f'{file} has no field "{(given or TEXTS)[0]}", only {", ".join(map(repr, list(names)[:8]))}'
         raise UserError(problem, key="data.fields", hint="name the fields with the text")
-    return list(reading.fields or there[:1])
+    return list(given or there[:1])
 
 
 def parts(name: str, reading: Reading) -> Iterator[Part]:
@@ -70,7 +70,7 @@ def read(part: Part, reading: Reading) -> list[Content]:
     path = Path(part.file)
     if "group" in part.place:
         start, stop = part.place["rows"]
-        table = _table(path, path.stat().st_mtime_ns, part.place["group"], reading)
+        table = _table(path, path.stat().st_mtime_ns, part.place["group"], reading.fields)
         records = map(record_decoder(table.schema), table[start:stop].to_pylist())
         return [document_of(record, reading.fields or table.column_names, path.name) for record in records]
     if "range" in part.place:
@@ -94,7 +94,7 @@ def _contents(path: Path, reading: Reading) -> Iterator[Content]:
     assert reader is not None, f"{path} was accepted"
     fields = None
     for record in reader(_document(path, reading), None):
-        fields = fields or _fields(record, reading, path.name)
+        fields = fields or _fields(record, reading.fields, path.name)
         yield document_of(record, fields, path.name)
 
 
@@ -107,7 +107,7 @@ def _fields_of_lines(path: Path, reading: Reading) -> list[str] | None:
     with suppress(ValueError, RecursionError, UserError):
         record = json.loads(line.decode("utf-8-sig"), strict=False)
         if isinstance(record, Mapping):
-            return _fields(record, reading, path.name)
+            return _fields(record, reading.fields, path.name)
     return None
 
 
@@ -164,17 +164,17 @@ def _row_groups(path: Path, reading: Reading) -> list[tuple[int, int]] | None:
         from pyarrow import parquet
 
         with parquet.ParquetFile(path) as file:
-            sizes = columnar.row_group_sizes(file.metadata, _fields(file.schema_arrow.names, reading, path.name))
+            sizes = columnar.row_group_sizes(file.metadata, _fields(file.schema_arrow.names, reading.fields, path.name))
     return sizes if all(nbytes <= LARGEST_GROUP_BYTES for _, nbytes in sizes) else None
 
 
 @lru_cache(maxsize=1)
-def _table(path: Path, version: int, group: int, reading: Reading) -> Any:
+def _table(path: Path, version: int, group: int, given: tuple[str, ...] | None) -> Any:
     """The fields of a row group. The last one is kept, because the survey reads its parts one after the other."""
     with columnar.explained(path.name):
         from pyarrow import parquet
 
         with parquet.ParquetFile(path) as file:
             names = file.schema_arrow.names
-            fields = [field for field in _fields(names, reading, path.name) if field in names]
+            fields = [field for field in _fields(names, given, path.name) if field in names]
             return file.read_row_group(group, fields, use_threads=False)

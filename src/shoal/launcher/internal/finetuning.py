@@ -11,7 +11,7 @@ from shoal.errors import UserError
 from shoal.launcher.events import Emit, JobWritten, phase
 from shoal.launcher.job_settings import function_name
 from shoal.launcher.spec import Elastic, FinetuneSource, JobSource, LaunchSpec
-from shoal.runtime.preparation import finetuning, job_writing, prepare
+from shoal.runtime.preparation import finetuning, job_writing, model_kinds, prepare
 from shoal.utils import toml
 
 
@@ -24,6 +24,7 @@ def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
     source = spec.source
     assert isinstance(source, FinetuneSource)
     is_hosted = isinstance(spec.placement, Elastic)
+    model_kinds.check_weights(source.model)
     with phase(emit, "reading the data and the model's configuration"):
         settings = finetuning.choose(
             source.model,

@@ -106,8 +106,6 @@ def choose(
         resumed = stored if stored is not None and _has_same_inputs(draft.any_job(), stored) else None
         invocation = Invocation(model=model, data=data, overrides=overrides, class_names=class_names, options=options)
         task = choose_reading(draft, invocation, resumed)
-        if trains and draft.has("model.fresh"):
-            model_kinds.check_weights(model)
         choose_sequence(draft, task)
         choose_answer_length(draft, stored)
         windowed = stored if stored is not None and stored.data.pack is True else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -40,8 +41,9 @@ def check_weights(model: str) -> None:
     folder = Path(model).expanduser()
     if not (folder / "config.json").is_file() or (folder / hub.ADAPTER_CONFIG).is_file():
         return
-    with suppress(ValueError):  # loading reports a damaged list of files
+    with suppress(OSError, ValueError, TypeError):  # loading reports a damaged file
         if not hub.weight_files(folder):
+            check_kind({**json.loads((folder / "config.json").read_bytes())})
             tokenizer = ["--tokenizer", model] if has_tokenizer(folder) else []
             command = command_line(["shoal", "pretrain", "DATA", *tokenizer])
             hint = f"to train a new model from scratch, type `{command}`; otherwise copy the weights into the folder"
