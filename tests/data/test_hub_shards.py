@@ -19,7 +19,7 @@ from shoal.data.hub_datasets.source import Unreachable
 from shoal.data.shards import hub as hub_reader
 from shoal.data.shards import readers, surveying
 from shoal.data.shards.parts import Part, Reading
-from shoal.errors import Notice, UserError
+from shoal.errors import UserError
 from shoal.utils import cancellation
 from shoal.utils import hub as hub_client
 
@@ -136,19 +136,17 @@ def test_run_begins_with_the_heads_of_large_compressed_files(hub, tmp_path, monk
 
 def test_only_some_files_of_a_huge_dataset_are_used(hub, monkeypatch):
     monkeypatch.setattr(hub_reader, "MOST_PIECES", 10)
-    with pytest.warns(Notice, match=r"zoo/web is very large: \d of its 12 files are used"):
-        parts, _ = documents_in(published(hub, parquet_files(texts(600), files=12, rows_per_group=25)))
-    assert len(parts) <= 10
+    parts, _ = documents_in(published(hub, parquet_files(texts(600), files=12, rows_per_group=25)))
+    assert len(parts) <= 10 and len({part.place["file"]["path"] for part in parts}) > 1
 
 
-def test_read_survives_failures_a_rate_limit_and_broken_answers(hub, file, monkeypatch):
+def test_read_survives_failures_a_rate_limit_and_broken_answers(hub, file, monkeypatch, capsys):
     waits = []
     monkeypatch.setattr(cancellation, "sleep", waits.append)
     hub.failures += [(503, {}), (429, {"RateLimit": '"resolvers";r=0;t=55'}), (429, {"Retry-After": "70"})]
     hub.range_limit = 100_000
-    with pytest.warns(Notice, match="waiting for the Hub's rate limit"):
-        assert file.read(10, 10**9) == hub.repositories["zoo/web"].files[file.path][10:]
-    assert {55, 70} <= {*map(round, waits)}
+    assert file.read(10, 10**9) == hub.repositories["zoo/web"].files[file.path][10:]
+    assert {55, 70} <= {*map(round, waits)} and "for the Hub's rate limit" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

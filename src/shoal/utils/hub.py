@@ -398,9 +398,7 @@ class Transfer:
                 raise _RateLimited
             if not self._has_reported_limit:
                 self._has_reported_limit = True
-                sys.stderr.write(
-                    f"waiting up to five minutes for the Hub's rate limit; for a higher one {TOKEN_HINT}\n"
-                )
+                announce_rate_limit()
             return
         self._note_other_downloads()
         self._note_received_bytes()
@@ -415,6 +413,11 @@ class Transfer:
             for file in (Path(each.path) for each in psutil.Process().open_files()):
                 if self._blobs and file.match("*.*.incomplete") and file.parent.samefile(self._blobs):
                     file.unlink()
+
+
+def announce_rate_limit() -> None:
+    """Say why nothing happens. It is not a `Notice`, which is hidden while a job is chosen."""
+    sys.stderr.write(f"waiting up to five minutes for the Hub's rate limit; for a higher one {TOKEN_HINT}\n")
 
 
 @contextmanager

@@ -6,7 +6,6 @@ import io
 import os
 import threading
 import time
-import warnings
 from collections.abc import Iterator
 from contextlib import suppress
 from http import HTTPStatus
@@ -16,7 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator
 
 from shoal.data.hub_datasets.names import DatasetName
 from shoal.data.hub_datasets.source import DatasetSource, Unreachable
-from shoal.errors import Notice, UserError
+from shoal.errors import UserError
 from shoal.utils import cancellation, hub
 
 KEY = "data.files"
@@ -110,8 +109,7 @@ class _Connection:
             is_news = self._limited_until <= time.monotonic()
             self._limited_until = max(self._limited_until, time.monotonic() + wait_s)
         if is_news and wait_s >= hub.RETRY_S:
-            text = f"waiting for the Hub's rate limit, up to five minutes; for a higher one {hub.TOKEN_HINT}"
-            warnings.warn(text, Notice, stacklevel=2)
+            hub.announce_rate_limit()
 
     def wait_for_rate_limit(self) -> None:
         cancellation.sleep(self._limited_until - time.monotonic())

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from pydantic import ValidationError
@@ -12,9 +11,10 @@ from pydantic import ValidationError
 from shoal.data import compressed, record_texts
 from shoal.data.hub_datasets import copies, names
 from shoal.data.hub_datasets.listings import Listing, Piece
+from shoal.data.hub_datasets.remote_files import RemoteFile
 from shoal.data.shards.parts import LARGE_BYTES, Content, Part, Reading
 from shoal.data.shards.surveying import shard_bytes
-from shoal.errors import Notice, UserError
+from shoal.errors import UserError
 
 REMOTE = True
 LARGEST_PIECE_BYTES = LARGE_BYTES // 4
@@ -44,8 +44,7 @@ def parts(name: str, reading: Reading) -> Iterator[Part]:
         raise UserError("its files cannot be read in parts", key="data.files", value=name, hint=hint)
     fields = record_texts.text_fields(listing.first_records, listing.dataset.repository, reading.fields)
     is_text = not record_texts.has_ids(listing.first_records, fields)
-    piece_bytes = min(LARGEST_PIECE_BYTES, shard_bytes(_USUAL_COMPRESSION * listing.size))
-    pieces = list(_bounded(listing, piece_bytes).pieces(fields, piece_bytes))
+    pieces = list(Listing(listing.dataset, used_files(listing)).pieces(fields, _piece_bytes(listing)))
     large = [number for number, (_, nbytes) in enumerate(pieces) if nbytes > LARGE_BYTES and is_text]
     with_head = {*large[:: max(1, len(large) // HEADS)][:HEADS]}
     for number, (piece, nbytes) in enumerate(pieces):
@@ -57,14 +56,14 @@ def parts(name: str, reading: Reading) -> Iterator[Part]:
             yield Part(reader="hub", file=piece.file.repository, place=place, bytes=size, opens=is_text, closes=is_text)
 
 
-def _bounded(listing: Listing, piece_bytes: int) -> Listing:
-    stride = math.ceil(_USUAL_COMPRESSION * listing.size / piece_bytes / MOST_PIECES)
-    if stride == 1 or listing.dataset.rows is not None:
-        return listing
-    files = listing.files[::stride]
-    text = f"{listing.dataset.repository} is very large: {len(files):,} of its {len(listing.files):,} files are used"
-    warnings.warn(text, Notice, stacklevel=2)
-    return Listing(listing.dataset, files)
+def used_files(listing: Listing) -> Sequence[RemoteFile]:
+    """All files of a dataset, or evenly spaced ones if it would have more than `MOST_PIECES`."""
+    stride = math.ceil(_USUAL_COMPRESSION * listing.size / _piece_bytes(listing) / MOST_PIECES)
+    return listing.files if listing.dataset.rows is not None else listing.files[:: max(1, stride)]
+
+
+def _piece_bytes(listing: Listing) -> int:
+    return min(LARGEST_PIECE_BYTES, shard_bytes(_USUAL_COMPRESSION * listing.size))
 
 
 def read(part: Part, reading: Reading) -> Iterator[Content]:

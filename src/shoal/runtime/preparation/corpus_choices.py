@@ -14,9 +14,11 @@ from shoal.core.tasks import saved_task, suggested_task
 from shoal.data import record_texts, token_arrays
 from shoal.data.content import MARKS, plain
 from shoal.data.hub_datasets import copies, names
+from shoal.data.hub_datasets.listings import Listing
 from shoal.data.record_texts import Records
 from shoal.data.records import Forms
 from shoal.data.records.names import ANSWERS
+from shoal.data.shards.hub import used_files
 from shoal.data.splits import find_files, find_splits, split_of
 from shoal.data.tasks.fields import LABELS
 from shoal.data.tokenizer import RENDERING
@@ -95,10 +97,13 @@ def local_files(job: Job) -> list[str]:
     return [name for name in job.data.files if names.pinned(name) is None]
 
 
+def _listings(job: Job) -> list[Listing]:
+    return [copies.listing(name) for name in job.data.files if names.pinned(name) is not None]
+
+
 def samples_of(job: Job, *, with_files: bool) -> list[Sample]:
     """Those of the job's datasets on the Hub, and if `with_files`, of its unlike training files that have records."""
-    listings = [copies.listing(name) for name in job.data.files if names.pinned(name) is not None]
-    samples = [Sample(listing.dataset.repository, listing.first_records) for listing in listings]
+    samples = [Sample(listing.dataset.repository, listing.first_records) for listing in _listings(job)]
     if with_files and (local := local_files(job)):
         with warnings.catch_warnings(action="ignore", category=Notice):  # loading names the ignored folders
             paths = find_splits(local, None, job.base, held_out=0.0, ignoring=True).train
@@ -115,7 +120,11 @@ def shard_choices(job: Job, command: Command) -> Choices:
     local = local_files(job)
     contents = Contents.of(local) if local else None
     if contents is None:
-        return _of_records(job, "read on the Hub, as the run needs it", with_files=False)
+        listings = _listings(job)
+        files = plural(sum(len(listing.files) for listing in listings), "file")
+        if any(used_files(listing) != listing.files for listing in listings):
+            files = f"{sum(len(used_files(listing)) for listing in listings):,} of {files}"
+        return _of_records(job, f"{files} on the Hub, read as the run needs them", with_files=False)
     remark = contents.left_out
     if are_arrays(job, contents.paths):
         return {"data.source": (SHARDS, f"{plural(len(contents.paths), 'file')} of ready tokens")}

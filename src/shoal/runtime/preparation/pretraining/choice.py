@@ -82,8 +82,8 @@ def choose(
         raise UserError("pretraining begins with random weights", key="model.pretrained", hint="use `shoal finetune`")
     with warnings.catch_warnings(action="ignore", category=Notice):  # the run shows those that hold
         stored_jobs = stored_jobs_of(draft.any_job(), runs if resume else None, hosted=hosted)
-        choose_corpus(draft, stored_jobs)
-        resumed = next((stored for stored in stored_jobs if _continues(draft.job(), dial, stored)), None)
+    choose_corpus(draft, stored_jobs)
+    resumed = next((stored for stored in stored_jobs if _continues(draft.job(), dial, stored)), None)
     seconds = None
     if resumed is None:
         recipe, seconds = _new_recipe(draft, dial, step_time, runs)

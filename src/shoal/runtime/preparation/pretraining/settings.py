@@ -81,7 +81,7 @@ def stand_in(given: Draft, recipe: Recipe) -> Job:
     """
     tables = {name: table for name, table in given.source.raw.items() if name != "data"}
     draft = Draft(Source.parse(toml.dumps({"name": "stand-in", **tables}), file=""))
-    draft.default("model.args.vocab", recipe.shape.vocab, "")
+    draft.default("model.args.vocab", max(256, recipe.shape.vocab), "")  # the job's tokens are bytes
     set_model(draft, recipe.shape)
     set_training(draft, recipe)
     return draft.job()
