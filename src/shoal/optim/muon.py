@@ -74,6 +74,11 @@ class Muon(optim.Optimizer):
         self._matrices: dict[Tensor, list[tuple[int, int, int]]] = {}
         self._factors = {"embedding": embedding_factor, "head": head_factor}
         self._scaled: dict[Tensor, list[tuple[int, int, float]]] = {}
+        self._device: torch.device | None = None
+
+    def compute_on(self, device: torch.device) -> None:
+        """Orthogonalise on `device`. For parameters that a GPU has offloaded, the CPU could take many minutes."""
+        self._device = device
 
     def lay_out(self, parameter: Tensor, matrices: Sequence[tuple[int, int, int]]) -> None:
         """Declare the hidden matrices in `parameter`, as (start, rows, columns) in ascending order."""
@@ -108,7 +113,8 @@ class Muon(optim.Optimizer):
                 mean.lerp_(g[start:end], 1 - group["momentum"])
                 ahead = g[start:end].lerp(mean, group["momentum"]).view(rows, columns)
                 length = group["lr"] * LIKE_ADAMW * max(rows, columns) ** 0.5
-                p[start:end].view(rows, columns).add_(orthogonal(ahead), alpha=-length)
+                direction = orthogonal(ahead.to(self._device)).to(p.device)
+                p[start:end].view(rows, columns).add_(direction, alpha=-length)
 
 
 def _pieces(start: int, stop: int, scaled: Sequence[tuple[int, int, float]]) -> Iterator[tuple[slice, float]]:

@@ -221,7 +221,7 @@ class Executor:
             unspill(loaded.model, offload.place)
         materialize(loaded.model, offload.place)
         offload.arrange(loaded.model, specs)
-        optimizer = partial(make_optimizer, job)
+        optimizer = partial(make_optimizer, job, device=self.world.device)
         blocks = make_blocks(
             loaded.model,
             specs,
@@ -250,14 +250,20 @@ class Executor:
         return {spec.owners: Owners(epoch, spec.owners or self.world.peers, island=self.plan.island) for spec in specs}
 
 
-def make_optimizer(job: Job, flat: nn.Parameter, decay: bool) -> torch.optim.Optimizer:
-    return optim.build(
+def make_optimizer(
+    job: Job, flat: nn.Parameter, decay: bool, device: torch.device | None = None
+) -> torch.optim.Optimizer:
+    """The optimizer of one bucket. One with a ``compute_on`` multiplies on `device`, even if `flat` is offloaded."""
+    optimizer = optim.build(
         job.optimizer.name,
         [flat],
         lr=job.optimizer.lr,
         weight_decay=job.optimizer.weight_decay if decay else 0.0,
         options=job.optimizer.extra,
     )
+    if device is not None and (compute_on := getattr(optimizer, "compute_on", None)) is not None:
+        compute_on(device)
+    return optimizer
 
 
 def _replicas(plan: Plan, me: Peer) -> tuple[Peer, ...]:
