@@ -11,13 +11,15 @@ from torch.nn import functional as F
 
 from miniatures import BATCH, VOCAB, loss_and_gradients, miniature, saved_by
 from shoal import cluster
-from shoal.core import loading
+from shoal.core import costs, loading
 from shoal.core.checks.trials import distance_between
 from shoal.job import Job
-from shoal.models import lean, stored
+from shoal.models import hugging_face, lean, stored
 from shoal.models.lean import trained_head, windows
 from shoal.models.losses import IGNORE, next_token
+from shoal.optim import muon
 from shoal.planners import planning
+from shoal.runtime.step.setup import make_optimizer
 
 QWEN3 = {
     "kind": "qwen3",
@@ -109,3 +111,24 @@ def test_short_windows_fill_a_pass(kernels: str, batch: dict[str, object], micro
     job = job_with(kernels, batch=batch)
     assert job.batch.micro == micro
     assert job.batch.model_fields_set == batch.keys()
+
+
+def test_muon_orthogonalises_offloaded_matrices_on_the_device(monkeypatch: pytest.MonkeyPatch) -> None:
+    devices = []
+    monkeypatch.setattr(muon, "orthogonal", lambda matrix: devices.append(matrix.device.type) or torch.ones(2, 3))
+    flat = nn.Parameter(torch.zeros(6))
+    flat.grad = torch.ones(6)
+    optimizer = make_optimizer(job_with("fused", optimizer={"name": "muon"}), flat, False, torch.device("meta"))
+    optimizer.lay_out(flat, [(0, 2, 3)])
+    optimizer.step()
+    assert devices == ["meta"]
+    assert (flat < 0).all()
+
+
+def test_checkpointed_blocks_keep_no_copies_of_their_weights() -> None:
+    def pass_bytes(layers: int) -> float:
+        model = fused(hugging_face.causal(**QWEN3 | {"num_hidden_layers": layers, "intermediate_size": 1024}))
+        batch = (torch.zeros(1, 2, dtype=torch.int64),) * 2
+        return costs.profile(model, next_token, batch, precision=torch.autocast("cpu"), recompute=True).pass_bytes
+
+    assert pass_bytes(4) < 1.1 * pass_bytes(2)

@@ -63,6 +63,7 @@ def profile(
     recompute: bool = False,
     shorten: bool = False,
     large_apart: bool = False,
+    skips_masked: bool = False,
 ) -> Profile:
     """Run one forward and backward of `model` on `batch` (first dimension: samples) and leave it as it was.
 
@@ -74,6 +75,7 @@ def profile(
         saved_below: count saved activations as offloaded until the backward pass needs them.
         shorten: on fake tensors, run only a few of the identical layers and extrapolate.
         large_apart: count temporaries in the shape of a large parameter separately, as the allocator pools them.
+        skips_masked: as for `FlopCount`.
         most_flops: a longer pass raises `TooLarge`, unless it runs on fake tensors.
 
     Raises:
@@ -90,6 +92,7 @@ def profile(
         saved_below=saved_below,
         recompute=recompute,
         large_apart=large_apart,
+        skips_masked=skips_masked,
     )
     try:
         if not fake_tensors.has_fake_parameters(model):
@@ -115,6 +118,7 @@ def _pass(
     saved_below: bool,
     recompute: bool,
     large_apart: bool,
+    skips_masked: bool,
     most_flops: float = math.inf,
 ) -> Profile:
     trainable = {name: p for name, p in model.named_parameters() if p.requires_grad}
@@ -125,7 +129,14 @@ def _pass(
         p.grad = gradient
     samples = max(1, batch[0].shape[0])
     scale = (micro or samples) / samples
-    meter = _Meter(model, [*batch, *gradients], scale=scale, large_apart=large_apart, most_flops=most_flops)
+    meter = _Meter(
+        model,
+        [*batch, *gradients],
+        scale=scale,
+        large_apart=large_apart,
+        most_flops=most_flops,
+        skips_masked=skips_masked,
+    )
     order: list[str] = []
     try:
         with ExitStack() as hooks, _tables_of_at_least(largest, model, batch), meter:
@@ -179,9 +190,16 @@ class _Meter(FlopCount):
     """
 
     def __init__(
-        self, model: nn.Module, lasting: Iterable[Tensor], *, scale: float, large_apart: bool, most_flops: float
+        self,
+        model: nn.Module,
+        lasting: Iterable[Tensor],
+        *,
+        scale: float,
+        large_apart: bool,
+        most_flops: float,
+        skips_masked: bool = False,
     ) -> None:
-        super().__init__(most_flops)
+        super().__init__(most_flops, skips_masked=skips_masked)
         self.peak = self.peak_large = self.mapped_at_peak = self._recent_peak = 0.0
         self.marks: list[_Mark] = []
         self._live = LiveBytes(model, lasting, large_bytes=MAPPED_BYTES, scale=scale)

@@ -87,8 +87,13 @@ def base_skeleton(job: Job) -> nn.Module:
 
 
 def preview(job: Job) -> LoadedJob:
-    """A `skeleton` whose weights are not downloaded, to be read only. A `resolution` passes it on to `inspect_job`."""
+    """A `skeleton` whose weights are not downloaded, to be read only. A `resolution` passes it on to `inspect_job`.
+
+    A large model of transformers that has no saved weights gets fake tensors.
+    """
     inputs.restore_model(job)
+    if job.model.uses_transformers and job.model.pretrained is None:
+        return inspect_job(job, lambda loaded: loaded)
     lazy = assembly.has_placeholders(job)
     return assembly.preview(published.pinned(job, weights=False), load_corpus(job), keep=lambda _: lazy)
 

@@ -14,7 +14,7 @@ from shoal.utils.units import WrongValueError
 GPT = "shoal.models.gpt:GPT"
 PRETRAINED = "shoal.models.hugging_face:pretrained"
 """The default factory when ``model.pretrained`` is set."""
-_PRETRAINING = "shoal.models.pretraining:qwen3"
+PRETRAINING = "shoal.models.pretraining:qwen3"
 CLIP = "shoal.models.clip:classifier"
 CLIP_LOSS = "shoal.models.clip:loss"
 NEXT_TOKEN = "shoal.models.losses:next_token"
@@ -213,7 +213,7 @@ class Model(Table):
     @property
     def is_pretraining(self) -> bool:
         """Whether this is the model of ``shoal pretrain``."""
-        return self.factory == _PRETRAINING
+        return self.factory == PRETRAINING
 
     @field_validator("task", mode="before")
     @classmethod

@@ -224,6 +224,7 @@ def _measured(
             largest=_largest_id(loaded),
             large_apart=not is_miniature(loaded.model),
             shorten=job.model.uses_transformers,
+            skips_masked=job.model.kernels == "fused",
             **how,
         )
 

@@ -104,8 +104,10 @@ def gains_from_compiling(device: torch.device) -> bool:
 
 
 def compiler_problem(device: torch.device) -> str:
-    """The reason why Inductor cannot make kernels for the GPU `device`; empty if none is known."""
-    if has_streams(device) and find_spec("triton") is None:
+    """The reason why nothing can be compiled for the GPU `device`; empty if none is known."""
+    if not has_streams(device):
+        return f"Shoal does not compile for {device.type}"
+    if find_spec("triton") is None:
         return "Triton is not installed" + (", and torch for Windows comes without it" if IS_WINDOWS else "")
     if device.type == "cuda" and torch.version.hip is None and torch.cuda.get_device_capability(device)[0] < 7:
         return "this card is too old for Triton"

@@ -127,9 +127,7 @@ def _forward(block: nn.Module, /, *args: Any, **kwargs: Any) -> tuple[Any, bool]
 
 
 def _can_compile(block: nn.Module) -> bool:
-    weights = [*block.parameters()]
-    is_trained = any(weight.requires_grad for weight in weights)
-    return is_trained and "forward" not in vars(block) and all(map(suits_compiled_code, weights))
+    return "forward" not in vars(block) and all(map(suits_compiled_code, block.parameters()))
 
 
 def _is_covered(block: nn.Module, args: Sequence[Any]) -> bool:

@@ -46,4 +46,4 @@ def obstacle(job: Job, plan: Plan, me: Peer, loaded: LoadedJob, device: torch.de
         return "this device's fused kernels are not trusted"
     if device.type == "cpu":
         return "" if can_compile(job.plan.fuse_backend) else "there is no C++ compiler; install g++ or set CXX"
-    return kernels.compiler_problem(device) if job.plan.fuse_backend == "inductor" else ""
+    return kernels.compiler_problem(device)

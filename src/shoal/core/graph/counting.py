@@ -25,12 +25,14 @@ class FlopCount(DispatchMode):
 
     Args:
         most: more FLOPs than this raise `TooLarge`.
+        skips_masked: causal attention counts half, as a GPU's kernels skip the masked scores.
     """
 
-    def __init__(self, most: float = math.inf) -> None:
+    def __init__(self, most: float = math.inf, *, skips_masked: bool = False) -> None:
         super().__init__()
         self.flops = 0.0
         self._most = most
+        self._skips_masked = skips_masked
         self.touched_bytes = 0.0  # read and written by operators that are not mere views
         self.most_bytes = 0.0  # the most that a single operator touched
 
@@ -42,7 +44,8 @@ class FlopCount(DispatchMode):
         times = multiplicity.get()
         formula = _ATTENTION.get(packet)
         if formula is not None:
-            self.flops += times * formula(*args)
+            is_halved = self._skips_masked and any(argument is True for argument in args)  # its only flag is is_causal
+            self.flops += times * formula(*args) / (2 if is_halved else 1)
         elif packet in flop_registry:
             self.flops += times * flop_registry[packet](*args, **(kwargs or {}), out_val=out)
         if self.flops > self._most:

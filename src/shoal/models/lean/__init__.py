@@ -6,6 +6,7 @@ hooks, and runs its own forward pass under ``torch.export`` and wherever a condi
 
 from __future__ import annotations
 
+import torch
 from torch import nn
 
 from shoal.models.lean import adapter, attention, gated, head, norm, rotary
@@ -20,12 +21,20 @@ def apply(model: nn.Module, *, fused: bool = True, labelled: float = 1.0, fastes
         fastest: with `fused`, prefer time to memory and precision, as suits training all weights from scratch. Under
             autocast, norms and rotary embeddings then give 16 bits too.
     """
-    attention.install(model, by_segments=fused, by_windows=fused and fastest)
+    has_full_windows = fused and fastest and labelled == 1
+    attention.install(model, by_segments=fused, by_windows=has_full_windows)
     if fused:
-        head.install(model, labelled, in_one_pass=fastest and labelled == 1)
+        head.install(model, labelled, in_one_pass=has_full_windows)
         for module in model.modules():
             adapter.install(module)
             gated.install(module)
             norm.install(module, rounded=fastest)
             if fastest:
                 rotary.install(module)
+            if fastest and type(module).__name__.endswith("DecoderLayer"):
+                module.register_forward_hook(_release_casts)
+
+
+def _release_casts(*_: object) -> None:
+    """Autocast would hold the 16-bit copies of all weights until the pass ends, even those of checkpointed blocks."""
+    torch.clear_autocast_cache()

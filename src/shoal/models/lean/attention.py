@@ -99,6 +99,9 @@ def _attend(
         return usual(module, query, key, value, mask, *args, **kwargs)
     on_cpu = query.is_cpu and not planning_for_gpu.get()
     special = args or kwargs.get("dropout") or any(kwargs.get(k) is not None for k in ("position_bias", "softcap"))
+    is_planned = mask is not None and is_fake(mask) and getattr(module, "shoal_windows", False)
+    if is_planned and kwargs.get("sliding_window") is None and _is_causal(module, query, key, kwargs):
+        mask = None  # transformers omits it for real windows only
     if by_segments and not special and mask is not None and mask.dtype == torch.bool:
         width = query.shape[-1]
         kernel = kernels.variable_length_attention(query.device, compute_dtype(query), width)

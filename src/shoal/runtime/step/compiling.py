@@ -27,6 +27,9 @@ def compiled_blocks(
     device = world.device
     if not compiling.is_wanted(job, plan, device, is_elastic=world.open):
         return None
+    blocks = [block for block in repeated(loaded.model) if any(weight.requires_grad for weight in block.parameters())]
+    if not blocks and plan.pipelined:  # other stages hold them
+        return None
     if obstacle := compiling.obstacle(job, plan, world.me, loaded, device):
         note(UNCOMPILED + obstacle)
         return None
@@ -35,7 +38,7 @@ def compiled_blocks(
     is_float16 = job.run.precision == AUTO and prefers_float16(device)
     note("compiling the model's blocks, which may take a minute")
     return compiling.compile_blocks(
-        repeated(loaded.model),
+        blocks,
         partial(_forward_pass, world, job, loaded, samples, segments[0].span),
         partial(autocast, device, "float16" if is_float16 else precision_on(device, job.run.precision)),
         backend=job.plan.fuse_backend,

@@ -6,6 +6,7 @@ import math
 from dataclasses import replace
 
 from shoal.job import Job
+from shoal.job.model import PRETRAINING
 from shoal.runtime.preparation.choices.draft import Draft
 from shoal.runtime.preparation.pretraining import scaling
 from shoal.runtime.preparation.pretraining.scaling import Recipe, Shape
@@ -13,7 +14,7 @@ from shoal.utils import toml
 from shoal.utils.files import Source
 from shoal.utils.text import count
 
-FACTORY = "shoal.models.pretraining:qwen3"
+FACTORY = PRETRAINING
 SHAPE_KEYS = {
     "layers": "model.args.num_hidden_layers",
     "width": "model.args.hidden_size",
@@ -47,7 +48,9 @@ def set_model(draft: Draft, shape: Shape) -> None:
     draft.default("model.args.num_attention_heads", shape.heads, "they share the width")
     heads = _number(draft, "model.args.num_attention_heads")
     draft.default("model.args.num_key_value_heads", heads, "one for each query head")
-    draft.default("model.kernels", "fused", "faster operators that need less memory")
+    draft.default("model.kernels", "fused", "faster operators for training all weights")
+    if not draft.has("plan.fuse"):
+        draft.default("plan.compile", "auto", "a long run on a CUDA card compiles its blocks")
 
 
 def set_training(draft: Draft, recipe: Recipe) -> None:
