@@ -20,9 +20,11 @@ from torch import Tensor, nn
 
 from gpu import stand_in, typical
 from gpu.ledger import Ledger
+from shoal.cluster import cards
 from shoal.core import costs, rows
 from shoal.core.graph import fake_tensors
 from shoal.inference import answer_memory
+from shoal.job import job as jobs
 from shoal.memory import _place, _saved
 from shoal.models import batching, quantize, stored, weight_files
 from shoal.models.lean import head
@@ -46,6 +48,16 @@ SHAPES = typical.QWEN3_8B | {
     "max_position_embeddings": 40960 // NARROWER,
 }
 RANK = f"model.adapt.rank={16 // NARROWER}"
+PRETRAINING_SCALE = NARROWER**2 * 2
+PRETRAINING = {
+    "model.args.hidden_size": 1408 // NARROWER,
+    "model.args.intermediate_size": 3648 // NARROWER,
+    "model.args.num_hidden_layers": 20 // 2,
+    "model.args.head_dim": 128 // NARROWER,
+    "model.args.vocab": 32768 // NARROWER // 2,
+    "data.sequence": 2048 // NARROWER,
+}
+"""The model of ``shoal pretrain --size 560M``. It keeps half of its layers, since it has little memory to spare."""
 LOG = "memory.jsonl"
 
 local = sys.modules["shoal.cluster.local"]  # the package has a function of this name
@@ -67,6 +79,7 @@ _LENGTHS = {
     answer_memory: ["USUAL_CONTEXT"],
     batching: ["MOST_PADDING", "HEADROOM"],
     head: ["_LEAST_WORDS"],
+    jobs: ["FUSED_PASS_TOKENS"],
     quantize: ["_SLICE"],
     rows: ["LONGEST_ROW"],
 }
@@ -76,27 +89,29 @@ _NF4_LEVELS = quantize.nf4_levels()
 _libraries = []
 
 
-def install(name):
-    """Make this process, and those forked from it, the machine of this name."""
+def install(name, scale=SCALE):
+    """Make this process, and those forked from it, the machine of this name, with 1 / `scale` of its memory."""
     machine = typical.MACHINES[name]
     log = Path(LOG).resolve()
-    _shrink_constants()
-    card_free_bytes = typical.CARD_FREE * machine.card_bytes / SCALE
-    main_free_bytes = 1e9 * machine.free_gb / SCALE
+    _shrink_constants(scale)
+    card_free_bytes = typical.CARD_FREE * machine.card_bytes / scale
+    main_free_bytes = 1e9 * machine.free_gb / scale
     runtime_bytes = overhead.TORCH_BYTES + overhead.TRANSFORMERS_BYTES + overhead.DRIVER_BYTES
-    os.environ["STAND_IN_MEMORY"] = str(machine.card_bytes / SCALE)
+    os.environ["STAND_IN_MEMORY"] = str(machine.card_bytes / scale)
     os.environ["STAND_IN_FREE"] = str(card_free_bytes)
     os.environ["STAND_IN_USABLE"] = str(card_free_bytes - overhead.CONTEXT_BYTES)
     os.environ["STAND_IN_BFLOAT16"] = str(int(machine.card.bfloat16))
     stand_in.install()
     stand_in.memory.error = partial(_refusal, log, torch.OutOfMemoryError)
     main = Ledger("main memory", partial(_refusal, log, MemoryError), main_free_bytes - runtime_bytes)
-    pinned = Ledger("pinned memory", partial(_refusal, log, RuntimeError), machine.pinned_bytes / SCALE)
+    pinned = Ledger("pinned memory", partial(_refusal, log, RuntimeError), machine.pinned_bytes / scale)
 
-    cgroups.memory_bytes = lambda: 1e9 * machine.main_gb / SCALE
+    cgroups.memory_bytes = lambda: 1e9 * machine.main_gb / scale
     cgroups.free_memory_bytes = lambda: main_free_bytes
     devices.system = SimpleNamespace(IS_WINDOWS=machine.system == "Windows", is_wsl=lambda: machine.system == "WSL")
+    _replace(cards, "find_card", lambda name, find=cards.find_card: machine.card if name == "Stand-in" else find(name))
     _compute_like_cuda()
+    _compile_like_cuda()
     _count_pinned(pinned)
     torch.set_num_threads(1)  # OpenMP's threads would not survive the forks that follow
     quantize._by_leading_bits()  # a table of a fixed size
@@ -104,8 +119,8 @@ def install(name):
     _log_steps(log, {"card": stand_in.memory, "main": main, "pinned": pinned})
 
 
-def _shrink_constants():
-    for constants, divisor in ((_SIZES, SCALE), (_MATRICES, NARROWER**2), (_LENGTHS, NARROWER)):
+def _shrink_constants(scale):
+    for constants, divisor in ((_SIZES, scale), (_MATRICES, NARROWER**2), (_LENGTHS, NARROWER)):
         for module, names in constants.items():
             for name in names:
                 _replace(module, name, int(getattr(module, name) / divisor))
@@ -132,6 +147,13 @@ def _compute_like_cuda():
     library.impl("dequantize", partial(stand_in._kernel, torch.ops.scale_model.dequantize.default), "PrivateUse1")
     _replace(kernels, "dequantize_nf4", torch.ops.scale_model.dequantize)
     _replace(kernels, "has_bitsandbytes", gpu.is_gpu)
+
+
+def _compile_like_cuda():
+    """The compiler cannot trace the stand-in. Blocks are checked and called as compiled ones, with eager kernels."""
+    _replace(kernels, "gains_from_compiling", gpu.is_gpu)
+    _replace(kernels, "compiler_problem", lambda device: "")
+    torch.compile = lambda forward, **options: lambda *args, **kwargs: (forward(*args, **kwargs)[0], True)
 
 
 def _dequantize(codes, scales, dtype):

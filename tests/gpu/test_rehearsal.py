@@ -1,4 +1,4 @@
-"""An 8B model's whole path on each typical machine, in miniature: see `gpu.scale_model`."""
+"""Fine-tuning 8B and pretraining 560M parameters on typical machines, in miniature: see `gpu.scale_model`."""
 
 import json
 import os
@@ -15,6 +15,7 @@ import forks
 from cli.test_joining import machines, started, until
 from gpu import scale_model, typical
 from shoal.job import load
+from shoal.job.tables.mixing import USUAL_BUCKET
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
 
@@ -49,16 +50,14 @@ def inputs(tmp_path_factory):
 class Home:
     """Runs commands on one machine."""
 
-    def __init__(self, folder, machine):
+    def __init__(self, folder, machine, scale=scale_model.SCALE):
         self.folder = folder
         self.programs = []
-        self._code = (
-            f"from gpu import scale_model; scale_model.install({machine!r})\nfrom shoal.cli.main import main; main()"
-        )
+        self.prelude = f"from gpu import scale_model; scale_model.install({machine!r}, {scale})\n"
 
     def start(self, *words):
         environment = {name: value for name, value in os.environ.items() if name != "SHOAL_DEVICE"}
-        argv = [sys.executable, "-c", self._code, *map(str, words)]
+        argv = [sys.executable, "-c", f"{self.prelude}from shoal.cli.main import main; main()", *map(str, words)]
         self.programs.append(forks.Program(argv, cwd=self.folder, environment=environment))
         return self.programs[-1]
 
@@ -206,3 +205,82 @@ def test_unequal_machines_train_together(inputs, machines, started, monkeypatch,
         entries = Home(homes[name].home, name).entries()
         assert len(entries) > 2 * SETTLED_AT
         assert [entry for entry in entries if "refused" in entry] == []
+
+
+PRETRAINING_STEPS = 14
+COMPILING = "compiling the model's blocks, which may take a minute"
+OFFLOADED = "the model's blocks run uncompiled: they are offloaded"
+
+
+def pretraining_words(folder, *settings):
+    """Those of the command. A step has fewer micro-batches than the real one, which changes no memory."""
+    (folder / "text.txt").write_text("".join(f"{n} times {n % 13} is {n * (n % 13)}\n" for n in range(20_000)))
+    own = [f"{key}={value}" for key, value in scale_model.PRETRAINING.items()]
+    own += ["run.threads=1", "run.log_every=1", "run.eval_batches=2", "run.sample=2"]
+    own += ["plan.fuse_time=0 s", f"mixing.bucket={USUAL_BUCKET // scale_model.NARROWER**2} B"]
+    dial = ["--size", 560_000_000 // scale_model.PRETRAINING_SCALE, "--tokenizer", "bytes"]
+    return ["pretrain", "text.txt", *dial, "--json", *(f"--set={each}" for each in (*own, *settings))]
+
+
+def check_pretraining(reports, entries, note):
+    (start,) = [report for report in reports if report["kind"] == "start"]
+    assert start["parameters"] == pytest.approx(560e6 / scale_model.PRETRAINING_SCALE, rel=0.02)
+    assert [report["text"] for report in reports if "compil" in report.get("text", "")] == [note]
+    losses = [report["loss"] for report in reports if report["kind"] == "step"]
+    assert losses[-1] < losses[0]
+    assert [entry for entry in entries if "refused" in entry] == []
+    for kind in ("card", "main", "pinned"):
+        held = [entry[kind][0] for entry in entries[-PRETRAINING_STEPS:]]
+        assert len(held) > SETTLED_AT
+        assert max(held) <= 1.01 * max(held[:SETTLED_AT]), kind
+
+
+@pytest.mark.slow
+def test_an_rtx_3060_pretrains_alone(tmp_path):
+    """As with the real shapes, all state stays on the card, and the blocks are checkpointed and compiled."""
+    home = Home(tmp_path, "3060-16", scale_model.PRETRAINING_SCALE)
+    try:
+        out, _ = home.run(*pretraining_words(tmp_path, "batch.size=4"), "--steps", PRETRAINING_STEPS)
+    finally:
+        home.programs[0].kill()
+    *reports, summary = map(json.loads, out.splitlines())
+    assert summary["status"] == "done"
+    assert load(tmp_path / "runs/text/1/job.toml").plan.recompute
+    check_pretraining(reports, home.entries(), COMPILING)
+
+
+@pytest.mark.slow
+def test_two_rtx_3060_pretrain_with_streamed_deltas(machines, started, monkeypatch):
+    """Their state is offloaded. They use the outer momentum and the owners of a larger group, which take memory."""
+    monkeypatch.delenv("SHOAL_DEVICE", raising=False)
+    host = "3060-32"
+    friend = "3060-windows"
+    computers = {name: machines(name) for name in (host, friend)}
+    homes = {name: Home(each.home, name, scale_model.PRETRAINING_SCALE) for name, each in computers.items()}
+    reports = {host: [], friend: []}
+
+    def start(name, *words):
+        started.append(computers[name].start(*words, "--name", f"pc-{name}", prelude=homes[name].prelude))
+        return started[-1]
+
+    mixing = ("mixing.name=adaptive", "mixing.period=4", "mixing.momentum=0.5", 'run.peer_deadline="30 s"')
+    words = pretraining_words(homes[host].folder, "batch.size=16", *mixing)
+    hosting = start(host, *words, "--steps", 100_000, "--host")
+    read(hosting, reports[host], "invitation", 1)
+    joining = start(friend, "join", reports[host][-1]["invitation"], "--json")
+    read(joining, reports[friend], "step", PRETRAINING_STEPS)
+    for name, program in ((friend, joining), (host, hosting)):
+        program.send_signal(signal.SIGINT)
+        out, err = program.communicate()
+        assert program.returncode == 130, err
+        reports[name] += map(json.loads, out.splitlines()[:-1])
+        assert any(report.get("received_bytes") for report in reports[name])
+        check_pretraining(reports[name], homes[name].entries(), OFFLOADED)
+
+
+def read(program, reports, kind, count):
+    """Add the reports of `program` to `reports`, until `count` of them are of this kind."""
+    while sum(report["kind"] == kind for report in reports) < count:
+        line = program.stdout.readline()
+        assert line, program.communicate()[1]
+        reports.append(json.loads(line))

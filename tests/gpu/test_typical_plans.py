@@ -1,4 +1,4 @@
-"""The plans of an 8B model's real shapes on typical machines, and who can join whom. No weights exist."""
+"""The plans for the real shapes of 8B and 560M models on typical machines, and who can join whom. No weights exist."""
 
 import os
 import re
@@ -10,7 +10,8 @@ import pytest
 
 from gpu import typical
 from shoal.cluster import cards
-from shoal.core import resolution
+from shoal.core import loading, resolution
+from shoal.core.graph.fake_tensors import has_fake_parameters
 from shoal.core.loading import with_steps
 from shoal.core.plan import Plan
 from shoal.core.rows import passes_per_step
@@ -19,11 +20,16 @@ from shoal.job import Job
 from shoal.runtime.members.fitting import TooSmall, fitted
 from shoal.runtime.members.needs import needs_text
 from shoal.runtime.preparation import finetuning, holding, slots
+from shoal.runtime.preparation.arrangement import Replica
+from shoal.runtime.preparation.choices.draft import Draft
 from shoal.runtime.preparation.defaults import open_defaults
 from shoal.runtime.preparation.precision import with_members_precision, with_precision
 from shoal.runtime.preparation.prepare import fit_checked
+from shoal.runtime.preparation.pretraining import scaling
+from shoal.runtime.preparation.pretraining import settings as pretraining
 from shoal.utils import devices, registry
 from shoal.utils.devices import GpuInfo
+from shoal.utils.files import Source
 
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("typical plans")]
 
@@ -92,7 +98,11 @@ def table_row(name, exact, run):
 def test_the_guide_has_the_plans(runs):
     head = "| card and main memory | weights | activations | passes per step | GB on the card |\n"
     head += "|---|---|---|---:|---:|\n"
-    table = head + "".join(table_row(*case, run) for case, run in runs.items())
+    check_guide(head, [table_row(*case, run) for case, run in runs.items()])
+
+
+def check_guide(head, rows):
+    table = head + "".join(rows)
     guide = GUIDE.read_text(encoding="utf-8")
     current = re.sub(rf"{re.escape(head)}(\|.*\n)*", table, guide)
     if os.environ.get("SHOAL_WRITE_DOCS"):
@@ -150,3 +160,43 @@ def test_a_laptop_with_less_free_memory_is_told_of_a_model_that_fits(runs):
         planned(laptop)
     typical.write_outline(Path("4B"), typical.QWEN3_8B | {"hidden_size": 2560, "intermediate_size": 9728})
     assert planned(laptop, model="4B").plan.routes[0].segments[0].memory == "resident"
+
+
+@pytest.fixture(scope="module")
+def recipe():
+    return pretraining.recipe_for(Draft(Source(raw={})), scaling.shape_for(560e6))
+
+
+def pretraining_row(recipe, name, hosted):
+    machine = typical.MACHINES[name]
+    job = pretraining.stand_in(Draft(Source(raw={})), recipe)
+    with on(machine) as cluster:
+        job = (
+            with_members_precision(open_defaults(job)) if hosted else with_precision(job, cluster, [slots.Slot.here()])
+        )
+        fit = fit_checked(job, cluster, hosted=hosted)
+    (segment,) = fit.plan.routes[0].segments
+    (device,) = cards.homes([machine.card], 2.5e6, layers=recipe.shape.layers).devices
+    cells = [
+        machine.title,
+        "with friends" if hosted else "alone",
+        "on the card" if segment.memory == "resident" else "streamed",
+        str(fit.job.batch.micro),
+        "checkpointed" if segment.recompute else "kept",
+        f"{fit.plan.costs.memory_bytes / 1e9:.1f}",
+        f"{Replica(fit.job, fit.plan, replace(device, name='worker'), 1.0).seconds(recipe.batch):.0f}",
+    ]
+    flops = (fit.plan.costs.forward_flops + fit.plan.costs.backward_flops) * recipe.batch
+    assert flops == pytest.approx(recipe.flops_per_step, rel=0.03)
+    return f"| {' | '.join(cells)} |\n"
+
+
+def test_the_guide_has_the_plans_of_pretraining(recipe):
+    head = "| card and main memory | run | state | micro-batch | activations | GB on the card | seconds per step |\n"
+    head += "|---|---|---|---:|---|---:|---:|\n"
+    cases = [("3060-16", False), ("3060-32", True), ("4090", False), ("4090", True)]
+    check_guide(head, [pretraining_row(recipe, *case) for case in cases])
+
+
+def test_a_large_new_model_is_previewed_without_weights(recipe):
+    assert has_fake_parameters(loading.preview(pretraining.stand_in(Draft(Source(raw={})), recipe)).model)
