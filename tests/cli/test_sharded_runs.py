@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +12,7 @@ import pytest
 
 from sharded import shrink, write_texts
 from shoal.data.shards import indexing
+from shoal.data.shards.corpus import BlockWindows
 from shoal.errors import Notice
 from shoal.utils.cache import disk_bytes
 from task_jobs import write_job
@@ -67,6 +68,20 @@ def test_the_order_is_the_same_for_any_workers_and_after_resuming_a_copy(
     assert final_loss(shoal, "simulate", RUN, "--resume", "--steps", STEPS) == loss
 
 
+def test_an_elastic_run_trains_on_one_block_at_a_time(shoal: Shoal, monkeypatch: pytest.MonkeyPatch) -> None:
+    blocks = []
+    batch = BlockWindows.batch
+
+    def recording(self: BlockWindows, samples: Sequence[int]) -> Any:
+        blocks.append({*map(self.index.block_of, samples)})
+        return batch(self, samples)
+
+    monkeypatch.setattr(BlockWindows, "batch", recording)
+    final_loss(shoal, "simulate", "job.toml", "--workers", 1, "--open")
+    assert len(set().union(*blocks)) > 2
+    assert max(map(len, blocks)) <= 2  # a step may span the end of a block
+
+
 def test_a_run_ignores_text_that_was_added_later(shoal: Shoal) -> None:
     loss = begin(shoal)
     Path("text/0000a.txt").write_text("a later text\n" * 900)
@@ -80,7 +95,7 @@ def test_a_run_without_its_text_is_exported_but_not_resumed(shoal: Shoal) -> Non
     final_loss(shoal, "simulate", "job.toml", "--workers", 1, "--steps", 1)
     Path("text").rename("elsewhere")
     shutil.rmtree("../cache")
-    for command in (["export", RUN], ["chat", RUN, "a", "--max-tokens", 2]):
+    for command in (["export", RUN], ["chat", RUN, "a", "--max-tokens", 2], ["evaluate", RUN]):
         ran = shoal(*command)
         assert ran.status == 0, ran.err
     assert not list(Path("../cache").rglob("*.tokens"))

@@ -11,6 +11,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -94,24 +95,33 @@ def test_windows_divide_the_targets_whatever_the_estimate(windows: int, count: i
     assert all(0 <= start <= first <= stop <= start + sequence for start, first, stop in spans)
 
 
-def test_each_pass_has_every_window_once_and_stays_in_one_block_at_a_time() -> None:
+@pytest.mark.parametrize(("leased", "sizes"), [(True, {1}), (False, {1, 3, 4})])
+def test_each_pass_has_every_window_once_and_stays_in_a_few_blocks_at_a_time(leased: bool, sizes: set[int]) -> None:
     index = Index.synthetic(blocks=7, shards=3, windows=11)
-    ids = index.ids_at(5, 0, 3 * 77)
+    ids_at = partial(index.ids_at, leased=leased)
+    ids = ids_at(5, 0, 3 * 77)
     passes = [ids[start : start + 77] for start in (0, 77, 154)]
     assert all(sorted(each) == list(range(77)) for each in passes)
     assert len({tuple(sample // 11 for sample in each) for each in passes}) == 3
-    assert ids != index.ids_at(6, 0, 3 * 77)
-    for position, sample in enumerate(ids):
-        block = index.block_at(5, position)
-        assert block.start <= position < block.stop and block.number == sample // 11
-        assert set(index.shards_of([sample])) <= set(block.shards)
-    assert [sample for start in range(0, 231, 3) for sample in index.ids_at(5, start, start + 3)] == ids
+    assert ids != ids_at(6, 0, 3 * 77)
+    groups = [index.group_at(5, position, leased=leased) for position in range(len(ids))]
+    assert {*map(len, groups)} == sizes
+    for position, (sample, group) in enumerate(zip(ids, groups, strict=True)):
+        assert group[0].start <= position < group[-1].stop and index.block_at(5, position) in group
+        assert sample // 11 in [block.number for block in group]
+        assert {*index.shards_of([sample])} <= {*index.shards_between(5, position, position + 1, leased=leased)}
+    assert leased or len({sample // 11 for sample in ids[11:22]}) == 3
+    assert [sample for start in range(0, 231, 3) for sample in ids_at(5, start, start + 3)] == ids
 
 
 def test_the_order_and_the_digest_of_an_index_never_change() -> None:
     """Stored runs and members of other versions depend on them."""
     index = Index.synthetic(blocks=5, shards=2, windows=4)
-    assert (index.digest, index.ids_at(1, 2, 24)[::3]) == ("de692e7027b435aa", [0, 10, 7, 4, 14, 16, 14, 13])
+    assert (index.digest, index.ids_at(1, 2, 24, leased=True)[::3]) == (
+        "de692e7027b435aa",
+        [0, 10, 7, 4, 14, 16, 14, 13],
+    )
+    assert index.ids_at(1, 2, 24)[::3] == [0, 18, 11, 6, 4, 16, 14, 12]
 
 
 @pytest.mark.system
@@ -170,8 +180,8 @@ def test_each_line_is_either_trained_on_or_held_out(count: int, nbytes: int) -> 
     assert "\ufffd" not in held.decode(errors="replace")
 
 
-def test_only_the_first_block_is_tokenised_at_the_start_and_the_next_one_ahead() -> None:
-    write_texts(Path("text"), 20, 25_000)
+def test_only_the_first_block_is_tokenised_at_the_start_and_the_next_ones_ahead() -> None:
+    write_texts(Path("text"), 24, 25_000)
     corpus = load()
     index = corpus.index
 
@@ -182,7 +192,8 @@ def test_only_the_first_block_is_tokenised_at_the_start_and_the_next_one_ahead()
     corpus.train.batch(data.samples_of(corpus.train, 3, 0, size=8))
     assert present() == {*index.blocks[0].shards, index.held_out}
     data.samples_of(corpus.train, 3, index.sizes[0] // 8 - 2, size=8)
-    assert present() == {*index.blocks[0].shards, *index.block_at(3, index.sizes[0]).shards, index.held_out}
+    assert present() == {*index.shards_between(3, 0, index.sizes[0] + 1), index.held_out}
+    assert len(index.blocks[0].shards) + 1 < len(present()) < len(index.shards)
 
 
 def test_workers_of_one_machine_tokenise_each_shard_once(tokenised: list[Part]) -> None:

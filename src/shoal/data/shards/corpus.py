@@ -28,23 +28,24 @@ from shoal.errors import UserError
 KEPT_INDEX = "data.index"
 KEPT_SHARDS = "shards"
 """The names of the index and of the folder of shards that a run keeps."""
-BLOCKS_IN_MEMORY = 2
 
 
 class BlockWindows:
     """The training windows of an index, numbered block by block.
 
     Attributes:
-        reads_ahead: asking for samples has the next block of the order tokenised in the background.
+        leased: the order is that of an elastic run.
+        reads_ahead: asking for samples has the next blocks of the order tokenised in the background.
     """
 
     def __init__(self, store: Store) -> None:
         self.store = store
         self.index = store.index
         self.sequence = self.index.sequence
+        self.leased = False
         self.reads_ahead = True
         most_shards = max(len(block.shards) for block in self.index.blocks)
-        self._tokens = lru_cache(BLOCKS_IN_MEMORY * most_shards)(store.read)
+        self._tokens = lru_cache((self.index.group_blocks + 1) * most_shards)(store.read)
         self._offsets = {0: list(accumulate(self.index.first_counts, initial=0))}
         self._prepared: int | None = None
 
@@ -55,15 +56,16 @@ class BlockWindows:
         """The ids at these positions of the order; see `shoal.data.order`."""
         if self.reads_ahead and not self.index.is_exact:
             self._read_ahead(seed, start, stop)
-        return self.index.ids_at(seed, start, stop)
+        return self.index.ids_at(seed, start, stop, leased=self.leased)
 
     def _read_ahead(self, seed: int, start: int, stop: int) -> None:
-        """Prepare the block that begins within half a block, or within a step."""
-        current = self.index.block_at(seed, stop)
-        ahead = self.index.block_at(seed, stop + max(stop - start, (current.stop - current.start) // 2))
-        if ahead.start != self._prepared:
-            self._prepared = ahead.start
-            self.store.prepare([*current.shards, *ahead.shards])
+        """Prepare the blocks that are needed within half of the present ones, or within a step."""
+        group = self.index.group_at(seed, stop, leased=self.leased)
+        horizon = stop + max(stop - start, (group[-1].stop - group[0].start) // 2)
+        ahead = self.index.group_at(seed, horizon, leased=self.leased)[0].start
+        if ahead != self._prepared:
+            self._prepared = ahead
+            self.store.prepare(self.index.shards_between(seed, start, horizon + 1, leased=self.leased))
 
     def batch(self, samples: Sequence[int]) -> tuple[Tensor, Tensor]:
         """Inputs and targets, both int64 [len(samples), sequence]. A target that is another window's is `IGNORE`.

@@ -1,8 +1,9 @@
 """The index of a sharded corpus: its shards, their blocks, and the order of the samples.
 
 A block is a set of shards from all over the corpus. Its number of windows is fixed here, before most blocks are
-tokenised, so the order is a pure function of the index and the seed. Each pass permutes the blocks, and the windows
-within each block. The first block is counted exactly, and opens the first pass.
+tokenised, so the order is a pure function of the index and the seed. Each pass permutes the blocks, and shuffles the
+windows of a few consecutive ones together. An elastic run leases blocks to its members, and so shuffles each by itself.
+The first block is counted exactly, and opens the first pass alone.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple
 
+import numpy as np
 from pydantic import Field, NonNegativeInt, model_validator
 
 from shoal.data import order, tokens
@@ -28,6 +30,9 @@ from shoal.utils.files import write_whole
 SUFFIX = ".index"
 MOST_SKIPPED = 0.01
 """The share of a block's tokens that may be left over. Beyond it, the block gets one more window."""
+GROUP_BLOCKS = 4
+GROUP_BYTES = 1 << 28
+"""The most blocks that are shuffled together, and the most text in them. A stored run's order depends on both."""
 TRIAL_WINDOWS = 32
 """The first windows, with which a model is built, checked and timed."""
 Count = Annotated[int, Field(ge=0, le=1 << 32)]
@@ -228,23 +233,47 @@ class Index(Stored):
         number = numbers[place]
         return Block(number, start, start + self.sizes[number], self.blocks[number].shards)
 
-    def shards_between(self, seed: int, start: int, stop: int) -> list[int]:
+    def group_at(self, seed: int, position: int, *, leased: bool = False) -> list[Block]:
+        """The consecutive blocks whose windows are shuffled together at a position. A `leased` block is by itself."""
+        block = self.block_at(seed, position)
+        epoch = position // self.windows
+        if leased or (epoch == 0 and block.number == 0):
+            return [block]
+        numbers, starts = _pass(seed, epoch, self.sizes)
+        first = int(epoch == 0)
+        count = math.ceil((len(numbers) - first) / self.group_blocks)
+        bounds = [first + (len(numbers) - first) * group // count for group in range(count + 1)]
+        group = bisect_right(bounds, numbers.index(block.number))
+        return [
+            self.block_at(seed, epoch * self.windows + start) for start in starts[bounds[group - 1] : bounds[group]]
+        ]
+
+    @cached_property
+    def group_blocks(self) -> int:
+        """The most blocks that are shuffled together."""
+        largest = max(sum(self.shards[number].bytes for number in block.shards) for block in self.blocks)
+        return max(1, min(GROUP_BLOCKS, GROUP_BYTES // max(1, largest)))
+
+    def shards_between(self, seed: int, start: int, stop: int, *, leased: bool = False) -> list[int]:
         """The shards for the positions `start` to `stop` of the endless order, as they are needed."""
         numbers = dict[int, None]()
         position = start
         while position < min(stop, start + 2 * self.windows):  # that includes a whole pass
-            block = self.block_at(seed, position)
-            numbers |= dict.fromkeys(block.shards)
-            position = block.stop
+            group = self.group_at(seed, position, leased=leased)
+            numbers |= dict.fromkeys(number for block in group for number in block.shards)
+            position = group[-1].stop
         return list(numbers)
 
-    def ids_at(self, seed: int, start: int, stop: int) -> list[int]:
+    def ids_at(self, seed: int, start: int, stop: int, *, leased: bool = False) -> list[int]:
         """The ids of the windows at the positions `start` to `stop` of the endless order."""
         ids = list[int]()
         while (position := start + len(ids)) < stop:
-            block = self.block_at(seed, position)
-            shuffled = order.permutation(f"{seed}/{block.start}", block.stop - block.start)
-            ids += (self.first_ids[block.number] + shuffled[position - block.start : stop - block.start]).tolist()
+            group = self.group_at(seed, position, leased=leased)
+            first = group[0].start
+            shuffled = order.permutation(f"{seed}/{first}", group[-1].stop - first)
+            drawn = first + shuffled[position - first : stop - first]
+            shifts = np.array([self.first_ids[block.number] - block.start for block in group])
+            ids += (drawn + shifts[np.searchsorted([block.stop for block in group], drawn, side="right")]).tolist()
         return ids
 
 

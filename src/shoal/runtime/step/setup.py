@@ -20,6 +20,7 @@ from shoal.core.plan import BlockSpec, Plan, Sync
 from shoal.core.private import own_corpus
 from shoal.core.state import Block, Gate, make_blocks
 from shoal.core.world import Owners, Peer, World
+from shoal.data.shards.corpus import BlockWindows
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.job.changed_options import EARLIER, with_options
@@ -115,6 +116,8 @@ class Executor:
             if local.loaded is not None and job.data.private:  # federation
                 corpus = own_corpus(job, local.loaded.corpus, clients or plan.peers, world.me)
                 local = local._replace(loaded=replace(local.loaded, corpus=corpus))
+            if local.loaded is not None and isinstance(train := local.loaded.corpus.train, BlockWindows):
+                train.leased = world.open
             corpus_digest = "" if local.loaded is None else local.loaded.corpus.digest()
         else:
             local = self._reused(before)
