@@ -28,6 +28,9 @@ from shoal.runtime.preparation.precision import own_precision, with_members_prec
 from shoal.runtime.preparation.resources import less_launcher, less_overhead
 from shoal.utils import kernels
 
+REPLAYED = 16
+"""The most full micro-batches of a step that are replayed."""
+
 
 class Replica:
     """Predicts the steps of a device that holds the whole model, by replaying their passes and transfers.
@@ -56,11 +59,20 @@ class Replica:
     def seconds(self, samples: float) -> float:
         """The mean time of a step in which it computes these samples."""
         if self._job.data.pack != DYNAMIC or not samples:
-            return self._replayed_s(*micro_batch_sizes(math.ceil(samples), self._micro))
+            return self._accumulated_s(math.ceil(samples))
         passes = self.passes(samples)
         fewer = math.floor(passes)
         chances = {fewer: fewer + 1 - passes, fewer + 1: passes - fewer}
         return sum(chance * self._replayed_s(*[samples / count] * count) for count, chance in chances.items() if chance)
+
+    def _accumulated_s(self, samples: int) -> float:
+        """A step of full micro-batches and a rest. Beyond the first few, every further one takes the same time."""
+        skipped = max(0, samples // self._micro - REPLAYED)
+        seconds = self._replayed_s(*micro_batch_sizes(samples - skipped * self._micro, self._micro))
+        if not skipped:
+            return seconds
+        full = [self._micro] * REPLAYED
+        return seconds + skipped * (self._replayed_s(*full) - self._replayed_s(*full[1:]))
 
     def _replay(self, *sizes: float) -> float:
         """A step with micro-batches of these sizes. Its update counts if it is offloaded, and thus slow."""

@@ -94,7 +94,10 @@ class StepTimes:
         batch = round(stride * self.batch)
         peers = peers[:batch]
         even_s = [self.seconds(peer, max(1, batch // len(peers))) for peer in peers]
-        are_alike = min(even_s) >= (1 - self.dead_band) * max(even_s)
+        if min(even_s) >= (1 - self.dead_band) * max(even_s):
+            each, rest = divmod(batch, len(peers))
+            even = {peer: each + (place < rest) for place, peer in enumerate(sorted(peers))}
+            return {peer: even.get(peer, 0) for peer in self.speeds}
         least_s = max((self.seconds(peer, 1) for peer in peers if peer in self.costs), default=0.0)
         free_s = (1 + self.dead_band) * least_s
         shares = dict.fromkeys(peers, 1)
@@ -102,7 +105,7 @@ class StepTimes:
         def with_one_more(peer: Peer) -> tuple[float, int, Peer]:
             share = shares[peer] + 1
             seconds = self.seconds(peer, share)
-            return (0.0, share, peer) if are_alike or seconds <= free_s else (seconds, 0, peer)
+            return (0.0, share, peer) if seconds <= free_s else (seconds, 0, peer)
 
         queue = sorted(map(with_one_more, peers))
         for _ in range(batch - len(peers)):
