@@ -93,6 +93,7 @@ def test_the_commands_are_a_decision() -> None:
         "peers",
         "plan",
         "predict",
+        "pretrain",
         "probe",
         "profile",
         "recipes",
@@ -122,16 +123,17 @@ def test_help_of_every_command_has_an_example_of_it(shoal: Shoal, words: list[st
 
 @pytest.mark.system
 def test_no_command_shows_where_to_start(shoal: Shoal) -> None:
-    """One sentence, four commands, and each command once with all that is said of it; no old name."""
+    """One sentence, five commands, and each command once with all that is said of it; no old name."""
     ran = shoal()
     assert ran.status == 0 and ran.err == ""
-    assert ran.out.splitlines()[2:6] == [
+    assert ran.out.splitlines()[2:7] == [
         "  shoal finetune MODEL DATA    fine-tune a published model",
+        "  shoal pretrain DATA          train a new model on your text",
         "  shoal init my-job            write a job",
         "  shoal train my-job/job.toml  train it",
         "  shoal doctor                 diagnose this machine",
     ]
-    listed = [line.split()[0] for line in ran.out.splitlines()[7:] if line[:2] == "  " and line[2] != " "]
+    listed = [line.split()[0] for line in ran.out.splitlines()[8:] if line[:2] == "  " and line[2] != " "]
     known = {words[0] for words in COMMANDS} - {name.split()[0] for name in ALIASES}
     assert sorted(listed) == sorted(known) and "..." not in ran.out
     assert ran.out.rstrip() in shoal("--help").out
@@ -337,6 +339,7 @@ main(["list", "topology"])
 def test_the_commands_that_train_share_their_resource_options() -> None:
     commands = typer.main.get_command(app).commands
     flags = {name: {flag for option in commands[name].params for flag in option.opts} for name in commands}
-    for name in ("finetune", "train", "host", "join"):
+    for name in ("finetune", "pretrain", "train", "host", "join"):
         assert flags[name] >= {"--workers", "--memory", "--threads", "--device", "--serve", "--runs"}
     assert flags["host"] - flags["finetune"] == {"job", "--recipe"}
+    assert flags["finetune"] - flags["pretrain"] == {"model", "--task", "--reward", "--system", "--private"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from shoal.core import loading, prompts
@@ -106,45 +106,56 @@ def _new_recipe(draft: Draft, dial: Dial, step_time: StepTime, runs: Path) -> tu
     if vocab is None and has_ready_tokens(draft.job()):
         hint = "name the one that has made them, such as --tokenizer openai-community/gpt2"
         raise UserError("DATA holds tokens already, so no tokenizer can be trained", key="--tokenizer", hint=hint)
-    epochs = draft.job().run.epochs
     has_length = dial.tokens is not None or draft.has("run.steps", "run.epochs")
-    corpus_tokens = corpus.bytes / BYTES_PER_TOKEN
-    time_s = None if dial.parameters else dial.time_s or dials.DEFAULT_TIME_S
-    parameters: float | None = dial.parameters
-    if time_s is not None:
-        tokens = dial.tokens or (round(epochs * corpus_tokens) if epochs else None)
-        with progress.activity("finding the size that fits the time"):
-            parameters = dials.parameters_for(time_s, draft, step_time, vocab=vocab, tokens=tokens)
-        if dial.time_s is None and not has_length:
-            most_tokens = MOST_PASSES * corpus_tokens
-            suited = dials.largest_size(lambda size: scaling.tokens_for(scaling.shape_for(size, vocab)) <= most_tokens)
-            time_s = time_s if parameters <= suited else None
-            parameters = min(parameters, suited)
-    assert parameters is not None
-    if vocab is None:
-        with progress.activity("training a tokenizer"):
-            folder = trained_tokenizer(corpus, scaling.vocabulary_for(parameters), runs)
-        draft.default("data.tokenizer", folder.as_posix(), "byte-level BPE, trained on a sample of the corpus")
-        vocab = _vocab(draft.job())
-    shape = scaling.shape_for(parameters, vocab)
+    corpus_tokens = corpus.bytes if corpus.has_ids else corpus.bytes / BYTES_PER_TOKEN
+    parameters = dial.parameters or _parameters_for_time(draft, dial, step_time, vocab, corpus_tokens)
+    is_limited_by_corpus = dial == Dial() and not has_length and _most_parameters(corpus_tokens, vocab) < parameters
+    if is_limited_by_corpus:
+        parameters = _most_parameters(corpus_tokens, vocab)
+    shape = scaling.shape_for(parameters, vocab or _train_tokenizer(draft, corpus, parameters, runs))
     if dial.parameters is not None and shape.parameters > SIZE_TOLERANCE * dial.parameters:
-        problem = f"with a tokenizer of {vocab:,} entries, the smallest model has {count(shape.parameters)} parameters"
+        problem = f"with a tokenizer of {shape.vocab:,} entries, the smallest model has {count(shape.parameters)}"
         raise UserError(problem, key="--size", value=count(dial.parameters), hint="raise it, or leave out --tokenizer")
-    recipe = _with_length(draft, shape, dial)
+    recipe = _with_length(draft, shape, dial.tokens)
+    if is_limited_by_corpus:
+        most_tokens = MOST_PASSES * recipe.window * _windows(draft, recipe.window)
+        recipe = recipe_for(draft, shape, min(recipe.tokens, most_tokens))
     with progress.activity("timing a step"):
         step_s = step_time(draft, recipe)
-    if time_s is not None and not has_length:
-        recipe = dials.filling(time_s, recipe, step_s)
+    if dial.parameters is None and not has_length and not is_limited_by_corpus:
+        recipe = dials.filling(dial.time_s or dials.DEFAULT_TIME_S, recipe, step_s)
     return recipe, dials.run_seconds(recipe.steps, step_s)
 
 
-def _with_length(draft: Draft, shape: Shape, dial: Dial) -> Recipe:
-    """The recipe for `shape`, with a window that the corpus fills and the length that the user has given."""
+def _parameters_for_time(
+    draft: Draft, dial: Dial, step_time: StepTime, vocab: int | None, corpus_tokens: float
+) -> float:
+    epochs = draft.job().run.epochs
+    tokens = round(epochs * corpus_tokens) if epochs else dial.tokens
+    with progress.activity("finding the size that fits the time"):
+        return dials.parameters_for(dial.time_s or dials.DEFAULT_TIME_S, draft, step_time, vocab=vocab, tokens=tokens)
+
+
+def _most_parameters(corpus_tokens: float, vocab: int | None) -> float:
+    """The largest model whose run repeats the corpus no more than `MOST_PASSES` times."""
+    most_tokens = MOST_PASSES * corpus_tokens
+    return dials.largest_size(lambda size: scaling.tokens_for(scaling.shape_for(size, vocab)) <= most_tokens)
+
+
+def _train_tokenizer(draft: Draft, corpus: Survey, parameters: float, runs: Path) -> int:
+    """Set a tokenizer that suits the size, and return its entries. Little text gives fewer than were wanted."""
+    with progress.activity("training a tokenizer"):
+        folder = trained_tokenizer(corpus, scaling.vocabulary_for(parameters), runs)
+    draft.default("data.tokenizer", folder.as_posix(), "byte-level BPE, trained on a sample of the corpus")
+    return _vocab(draft.job())
+
+
+def _with_length(draft: Draft, shape: Shape, tokens: int | None) -> Recipe:
+    """The recipe for `shape` and `tokens`, unless the user has given passes, with a window that the corpus fills."""
     window = _fitting_window(draft, recipe_for(draft, shape).window)
     draft.default("data.sequence", window, "tokens in a window of text")
     epochs = draft.job().run.epochs
-    tokens = epochs * window * _windows(draft, window) if epochs else dial.tokens
-    return recipe_for(draft, shape, tokens)
+    return recipe_for(draft, shape, epochs * window * _windows(draft, window) if epochs else tokens)
 
 
 def _fitting_window(draft: Draft, window: int) -> int:
@@ -191,7 +202,7 @@ def _resumed_recipe(draft: Draft, dial: Dial, stored: Job) -> Recipe:
         for name, value in values.items():
             draft.default(f"{table}.{name}", value, _AS_RESUMED)
     tokens = dial.tokens or stored.run.steps * stored.batch.size * stored.data.sequence
-    return _with_length(draft, shape, replace(dial, tokens=tokens))
+    return _with_length(draft, shape, tokens)
 
 
 def _relative(name: str, base: Path) -> str:
@@ -220,7 +231,7 @@ def _set_evaluations(draft: Draft, recipe: Recipe, passes: float) -> None:
 
 
 def _repetition_text(tokens: int, passes: float) -> str:
-    repetition = f"the run reads its {count(tokens / passes)} tokens {passes:.3g} times"
+    repetition = f"the run reads its {count(tokens / passes)} tokens {count(passes)} times"
     if passes <= MOST_PASSES:
         return f"the corpus is small: {repetition}; more text would allow a better model"
     return f"the corpus is too small: {repetition}, and the model may overfit; add text, or lower --size or --time"
