@@ -17,7 +17,7 @@ import forks
 
 ROOT = Path(__file__).parent.parent.parent
 GUIDES = "fine-tuning jobs elastic pools machines large-models slow-links wrapper profiling troubleshooting limits"
-GUIDES += " design federated reinforcement python lending fusionllm promise-to-practice own-script"
+GUIDES += " design federated reinforcement python lending fusionllm promise-to-practice own-script pretraining"
 PAGES = {
     name: (ROOT / name).read_text(encoding="utf-8")
     for name in ("README.md", *(f"docs/{guide}.md" for guide in GUIDES.split()))
@@ -41,7 +41,16 @@ COMMAND = "cli/test_finetune_command.py::test_the_command_trains_resumes_and_its
 HOMES = "cli/test_two_homes.py"
 LENT = "cli/test_lending.py::test_a_lent_machine_serves_three_runs_of_its_host_and_no_other_key"
 CACHE = "cli/test_cache.py::test_the_cache_is_listed_limited_and_cleared"
+PRETRAINED = "cli/test_pretrained_model.py::test_a_new_model_continues_a_text_everywhere_and_becomes_a_chat_model"
 ELSEWHERE = {
+    "shoal pretrain src tests --time 3m": (
+        "cli/test_pretrain_command.py::test_a_timed_run_is_resumed_whatever_the_speed_is_then"
+    ),
+    "shoal worth --size 560M --card 4090x8": "cli/test_pretrain_command.py::test_worth_gives_the_hours_and_the_traffic",
+    'shoal chat runs/src "def train("': PRETRAINED,
+    "shoal evaluate runs/src": PRETRAINED,
+    "shoal export runs/src --out base": PRETRAINED,
+    "shoal finetune base examples/finetune/bookings.jsonl": PRETRAINED,
     "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl --host --relay public": (
         f"{HOMES}::test_a_public_relay_introduces_two_homes_again_after_an_address_change"
     ),
