@@ -145,7 +145,7 @@ def _survey(files: Sequence[Path], job: Job) -> shards.Survey:
             "data.fields": 'name text files, or records with the field "text"',
             "data.encoding": "name text files in UTF-8",
         }
-        if not error.key.startswith("data."):
+        if error.key is None or not error.key.startswith("data."):
             raise
         hint = hints.get(error.key, error.hint)
         raise UserError(
@@ -216,7 +216,7 @@ def evaluate(local: LocalModel, text: Text, tell: Tell, *, models: Sequence[str]
 
 def _sums(local: LocalModel, model: nn.Module, text: Text, tell: Tell, activity: str) -> np.ndarray:
     """A row for each window: its loss in nats, its targets, and their bytes."""
-    sums = [np.zeros((0, 3))]
+    sums: list[np.ndarray] = [np.zeros((0, 3))]
     total = text.count or math.ceil(text.nbytes / 1000)
     done = 0.0
     for batch in _batches(text.windows()):
@@ -231,13 +231,12 @@ def _sums(local: LocalModel, model: nn.Module, text: Text, tell: Tell, activity:
 
 def _losses(model: nn.Module, batch: Window) -> Tensor:
     """The sum for each row."""
-    if len(batch) > 2:
-        return torch.stack(
-            [next_token(model, tuple(rows[k : k + 1] for rows in batch))[0] for k in range(len(batch[0]))]
-        )
+    inputs, targets, *positions = batch
+    if positions:
+        return torch.stack([next_token(model, tuple(rows[k : k + 1] for rows in batch))[0] for k in range(len(inputs))])
     with deferring(model):
-        output = model(batch[0])
-    return token_losses(logits_of(output), batch[1]).sum(1)
+        output = model(inputs)
+    return token_losses(logits_of(output), targets).sum(1)
 
 
 def _batches(windows: Iterable[Window]) -> Iterator[Window]:
