@@ -222,6 +222,12 @@ def test_compiled_workers_train_as_one_process(job_file: Path, plan: tuple[str, 
     assert all(calls)
 
 
+@pytest.mark.slow
+def test_deferred_weight_gradients_stay_exact(job_file: Path) -> None:
+    plan = ("plan.name=even", "plan.execution=modules", "plan.schedule=zero-bubble")
+    check_exact(load(job_file, (*BASE, "batch.size=4", *ALWAYS, *plan)), clusters.local(2))
+
+
 def notes_of(job: Job, epochs: int = 1) -> list[str]:
     """What one worker says while it takes a step in each of these membership epochs."""
     cluster = clusters.local(1)

@@ -112,13 +112,14 @@ def compile_blocks(
             check = partial(difference, precision=precision, keeps_activations=keeps_activations)
             problems = (check(call, lambda *args, **kwargs: whole(*args, **kwargs)[0]) for call in calls)
             problem = next(filter(None, problems), "")
+        if not problem:
+            return CompiledBlocks(blocks, whole, {call.block: call.args[0].shape for call in calls}, note)
     except Exception as error:
         problem = f"compiling failed ({_cause(error)})"
-    release_cache()
-    if problem:
-        note(UNCOMPILED + problem)
-        return None
-    return CompiledBlocks(blocks, whole, {call.block: call.args[0].shape for call in calls}, note)
+    finally:
+        release_cache()
+    note(UNCOMPILED + problem)
+    return None
 
 
 def _forward(block: nn.Module, /, *args: Any, **kwargs: Any) -> tuple[Any, bool]:

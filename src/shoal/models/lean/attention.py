@@ -142,8 +142,8 @@ def _by_windows(module: Any, query: Tensor, key: Tensor, value: Tensor, scale: f
     tokens = query.shape[2]
     if not getattr(module, "shoal_windows", False) or dtype == torch.float16 or tokens > windows.LONGEST:
         return _by_segments(query, key, value, [tokens] * len(query), scale)
-    scale = query.shape[-1] ** -0.5 if scale is None else scale
-    return windows.attend(query.to(dtype), key.to(dtype), value.to(dtype), scale)
+    factor: float = query.shape[-1] ** -0.5 if scale is None else scale
+    return windows.attend(query.to(dtype), key.to(dtype), value.to(dtype), factor)
 
 
 def _by_segments(query: Tensor, key: Tensor, value: Tensor, lengths: list[int], scale: float | None) -> Tensor:
