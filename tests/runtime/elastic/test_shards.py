@@ -208,6 +208,19 @@ def test_a_stopped_group_resumes_and_trains_on_every_sample_once(tmp_path: Path)
     assert members.exported(B)[materials.MARKS].all()
 
 
+def test_friends_save_and_wait_although_the_end_of_an_epoch_takes_a_step_back(tmp_path: Path) -> None:
+    """With late gradients they could otherwise repeat their last step for ever."""
+    partial = {peer: VirtualShardCache(SMALL) for peer in (A, B)}
+    for cache in partial.values():
+        cache.held = {shard for block in SMALL.blocks[:3] for shard in block.shards}
+    members = members_of(tmp_path, 'mixing={name="adaptive", codec="none", late=true}', caches=partial)
+    session = members.run((A, B), leaves={A: 20.0, B: 21.0})
+
+    assert [fields["step"] for fields in session.fields(B, "members") if A in fields["peers"]] == [8]
+    assert "none of those present has the remaining" in session.fields(B, "waiting")[0]["text"]
+    assert members.saved(B)[-1] == 3 * SMALL.sizes[0] // materials.BATCH - 1
+
+
 class Damaged(VirtualShardCache):
     def __init__(self, index: Index) -> None:
         super().__init__(index)

@@ -151,13 +151,17 @@ class Stock:
         blocks: those of which it has all shards.
         is_origin: it can make the others, from its own files or from the Hub.
         keeps: it also fetches blocks that it does not train on next.
-        has_waited: it has given up waiting for its next block, and still lacks it.
+        waited_at: the step for whose blocks it has given up waiting, if it still lacks them.
     """
 
     blocks: tuple[int, ...] = ()
     is_origin: bool = False
     keeps: bool = False
-    has_waited: bool = False
+    waited_at: int | None = None
+
+    @property
+    def has_waited(self) -> bool:
+        return self.waited_at is not None
 
 
 @dataclass(frozen=True, kw_only=True)

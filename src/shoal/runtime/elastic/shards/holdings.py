@@ -45,9 +45,9 @@ class Holdings:
     def is_origin(self) -> bool:
         return self._cache.is_origin and self._failed_shard is None
 
-    def stock(self, *, has_waited: bool) -> Stock:
+    def stock(self, waited_at: int | None) -> Stock:
         blocks = tuple(sorted(self.blocks))
-        return Stock(blocks=blocks, is_origin=self.is_origin, keeps=self._keeps, has_waited=has_waited)
+        return Stock(blocks=blocks, is_origin=self.is_origin, keeps=self._keeps, waited_at=waited_at)
 
     async def scan(self) -> None:
         """Look at the disk, which other workers of this machine may have changed."""

@@ -62,11 +62,14 @@ def in_fixed_order(order: BlockOrder, step: int, reader: Peer) -> Drawn:
 def shortage(drawn: Drawn, order: BlockOrder, reports: Reports[Any], waiting: Collection[Peer]) -> str:
     """Why the first step of `drawn` cannot be taken yet; empty if it can.
 
+    Giving up a wait may have undone some steps, and repeating them would only lead to the same wait.
+
     Args:
         waiting: the workers that lack their first block.
     """
     available = obtainable(order, stocks_of(reports))
-    if any(block not in available for block in blocks_for_step(drawn, order, drawn.since)):
+    last = min(order.steps - 1, max(drawn.since, *(report.stock.waited_at or 0 for report in reports.values())))
+    if any(block not in available for t in range(drawn.since, last + 1) for block in blocks_for_step(drawn, order, t)):
         missing = [block for block in order.blocks_of(order.rest_of_pass(drawn.leases)) if block not in available]
         missing = missing or [block for block in range(len(order.index.blocks)) if block not in available]
         hosts = {host for report in reports.values() for host in report.progress.attendance.hosts}

@@ -37,7 +37,7 @@ REQUEST_BYTES = 4e6
 """About the most that is asked for at once, so that an urgent block does not wait long for one in the background."""
 BACKGROUND_SHARE = 0.25
 """The share of its uplink with which a member that synchronises with others sends blocks that are not urgent."""
-INDEPENDENT = "the other members now have all of the corpus that the run needs, and can finish it without this machine"
+INDEPENDENT = "the other members now have all of the corpus that they need to finish the run without this machine"
 
 
 class Supply:
@@ -66,19 +66,23 @@ class Supply:
         """The blocks of its next step."""
         self._awaited: Sequence[int] = ()
         """The blocks without which it gets no samples. It asks for a new epoch once it has them."""
-        self._has_waited = False
+        self._waited_at: int | None = None
+        """As in `Stock`."""
         self._retry_at: dict[Peer, float] = {}
         self._distrusted: set[tuple[Peer, int]] = set()
         """The members that have sent a damaged copy of a block."""
         self._was_independent: bool | None = None
+        self._has_successor = False
+        """Whether a member other than the host has the model, or its checkpoints."""
         self._has_warned = False
 
     # ------------------------------------------------------------------------------------------------- between epochs
 
     async def report(self) -> Stock:
         await self._holdings.scan()
-        self._has_waited = self._has_waited and not self._holdings.blocks.issuperset(self._required)
-        self._announced = self._holdings.stock(has_waited=self._has_waited)
+        if self._holdings.blocks.issuperset(self._required):
+            self._waited_at = None
+        self._announced = self._holdings.stock(self._waited_at)
         return self._announced
 
     def begin(
@@ -100,6 +104,8 @@ class Supply:
         self._awaited = self._required if world.me in waiting else ()
         if world.me in self._distribution.first_blocks:
             self._awaited = [self._distribution.first_blocks[world.me]]
+        holders = {*decision.active, *decision.with_role(Role.RESERVE)}
+        self._has_successor = not holders.isdisjoint(self._distribution.friends)
         role = decision.roles[world.me]
         self._is_settled = role in (Role.STANDBY, Role.RESERVE) and not self._awaited
         self._is_outdated = True
@@ -147,7 +153,7 @@ class Supply:
             if can_stop and self._run_options.should_stop():
                 return
             if why := self._reason_to_give_up(distribution, missing, world.now() - began):
-                self._has_waited = True
+                self._waited_at = t
                 raise PeerLost(world.me, t, why)
             if world.now() >= shows_at:
                 shows_at = world.now() + REPORT_S
@@ -249,7 +255,7 @@ class Supply:
 
     def _publish(self, distribution: Distribution) -> None:
         """Tell the other members and the user what has changed."""
-        stock = self._holdings.stock(has_waited=self._has_waited)
+        stock = self._holdings.stock(self._waited_at)
         if stock.is_origin and not self._announced.is_origin:
             self._monitor.renew("this member can read the corpus again")
         if stock != self._announced:
@@ -265,8 +271,9 @@ class Supply:
     # ------------------------------------------------------------------------------------------------------- the user
 
     def _tell_host(self, lacking: Sequence[int]) -> None:
-        if self._was_independent is not (not lacking):
-            self._was_independent = not lacking
+        is_independent = not lacking
+        if is_independent != self._was_independent and (lacking or self._has_successor):
+            self._was_independent = is_independent
             self._world.event("corpus", lacking_bytes=self.order.bytes_of(lacking))
             amount = size(self.order.bytes_of(lacking))
             self._note(
