@@ -136,7 +136,7 @@ def join(
         typer.Option("--min-members", min=1, help="With private data, train once this many members are in the run."),
     ] = None,
     no_prefetch: Annotated[
-        bool, typer.Option("--no-prefetch", help="In a pool, download no layers in advance for the case of a failure.")
+        bool, typer.Option("--no-prefetch", help="Download no layers or shards for the case that another member goes.")
     ] = False,
     keep_for: Annotated[
         str | None,

@@ -117,8 +117,8 @@ class Run(Table):
     )
     prefetch: bool = Field(
         default=True,
-        description="A member of a pool also downloads the layers that it could take over after a failure. Each member"
-        " decides this for itself, with `shoal join --no-prefetch`.",
+        description="A member also downloads the layers of a pool that it could take over after a failure, and its part"
+        " of a sharded corpus. Each member decides this for itself, with `shoal join --no-prefetch`.",
     )
     drift_alarm: Share = Field(
         default=0.1,
