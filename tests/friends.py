@@ -58,12 +58,13 @@ class Member:
         kilobytes: int | str = "unlimited",
         hub: bool = False,
         forked: bool = False,
+        environment: Mapping[str, str] = {},
     ) -> None:
         home.mkdir()
         self.home, self.lines, self._seen = home, list[Line](), 0
         own = {f"XDG_{name}_HOME": str(home / name.lower()) for name in ("CONFIG", "CACHE", "STATE")}
         cache = os.environ.get("HF_HOME", str(Path.home() / ".cache" / "huggingface")) if hub else str(home / "hub")
-        self.environment = os.environ | own | {"HF_HUB_OFFLINE": "1", "HF_HOME": cache}
+        self.environment = os.environ | own | {"HF_HUB_OFFLINE": "1", "HF_HOME": cache} | environment
         self.forked = forked
         command = [sys.executable, "-m", "shoal", *words, "--name", home.name, "--json"]
         if forked:

@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 import friends
+import hub_repositories
 import pacing
+from shoal import cluster as clusters
 from shoal.data.shards import Index
 from shoal.runtime.elastic.shards.supply import INDEPENDENT
 from shoal.runtime.processes.logs import read_events
+from shoal.simulation import lab as labs
 from shoal.utils.trace import Event
 from simulation.lab.conftest import own_labs
 
@@ -81,3 +88,79 @@ def test_a_friend_gets_its_blocks_and_finishes_without_the_host(own_labs: None, 
     assert len(index.blocks) == 3
     assert len(index.blocks[0].shards) <= len(held) < len(index.shards) / 2
     assert sum(event.fields["count"] for event in events_of(friend) if event.kind == "shards") > 0
+
+
+@contextmanager
+def club(root: Path, data: str, tokens: str, *, hub: Path | None = None) -> Iterator[tuple[friends.Member, ...]]:
+    """The host of `shoal pretrain` and a friend behind a router. `hub` has the files of the dataset `data`."""
+    cluster = clusters.parse(friends.CLUSTER % "20 Mbps")
+    first, second, third, *_ = cluster.hosts
+    with labs.up(cluster, labs.Settings(routers=((second, "home"),))) as lab, ExitStack() as stack:
+        environment = {}
+        if hub is not None:
+            address = lab.addresses[third][0]
+            command = lab.command(third, [sys.executable, hub_repositories.__file__, address, "8080", f"{data}={hub}"])
+            server = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
+            stack.callback(server.kill)
+            assert server.stdout.readline() == "ready\n"
+            environment = {"HF_ENDPOINT": f"http://{address}:8080", "HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_XET": "1"}
+        options = ("--size", "60k", "--tokens", tokens, "--threads", "1", "--set", 'run.peer_deadline="30 s"')
+        host = friends.Member(lab, first, root / "host", "pretrain", data, *options, "--host", environment=environment)
+        stack.callback(host.end)
+        invitation = host.until("invitation")["invitation"]
+        friend = friends.Member(
+            lab, second, root / "friend", "join", invitation, "--threads", "1", environment=environment
+        )
+        stack.callback(friend.end)
+        yield host, friend
+
+
+def finish_without_host(host: friends.Member, friend: friends.Member) -> None:
+    friend.until("start")
+    host.until("note", says(INDEPENDENT))
+    friend.until("step")
+    host.process.send_signal(signal.SIGINT)
+    left_at = host.until("summary")["step"]
+    summary = friend.until("summary")
+    assert left_at < summary["step"] == summary["steps"]
+    assert friend.process.wait(60) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+def test_a_friend_trains_before_it_has_a_tenth_of_200_megabytes(own_labs: None, tmp_path: Path) -> None:
+    (text := tmp_path / "text.txt").write_bytes(text_of(200_000_000))
+    with club(tmp_path, str(text), "12M") as (host, friend):
+        finish_without_host(host, friend)
+
+    index = Index.read(run_of(friend) / "inputs" / "data.index")
+    total = sum(map(index.shard_bytes, range(len(index.shards))))
+    events = events_of(friend)
+    began = next(event.at for event in events if event.kind == "step" and event.fields["weight"])
+    received = [event for event in events if event.kind in ("fetched", "shards")]
+    before = sum(event.fields["bytes"] for event in received if event.at <= began)
+    friends.say(
+        f"{before:,} bytes before the first step, {sum(e.fields['bytes'] for e in received):,} in all, of {total:,}"
+    )
+    assert before < total / 10 < sum(event.fields["bytes"] for event in received)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+def test_the_host_uploads_no_shard_of_a_dataset_on_the_hub(own_labs: None, tmp_path: Path) -> None:
+    text = text_of(200_000_000).decode()
+    documents = [text[start : start + 4000] for start in range(0, len(text), 4000)]
+    for name, content in hub_repositories.parquet_files(documents, files=4, rows_per_group=64).items():
+        (tmp_path / "hub" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "hub" / name).write_bytes(content)
+    with club(tmp_path, "zoo/web", "3M", hub=tmp_path / "hub") as (host, friend):
+        finish_without_host(host, friend)
+
+    index = Index.read(run_of(friend) / "inputs" / "data.index")
+    events = events_of(friend)
+    assert len([*friend.home.glob("cache/shoal/*.shards/*.tokens")]) > len(index.blocks[0].shards)
+    assert not [event for event in events if event.kind == "shards"]
+    served = [path for path in run_of(friend).glob("network/served/**/*") if path.is_file()]
+    others = sum(path.stat().st_size for path in served if not path.name.startswith("shard-"))
+    (fetched,) = (event.fields["bytes"] for event in events if event.kind == "fetched")
+    assert fetched - others < min(map(index.shard_bytes, index.essential))  # the manifest

@@ -11,12 +11,16 @@ import os
 import re
 import shutil
 import time
+import tomllib
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from shoal.core import inputs
+from shoal.core.state.checkpoint import committed
+from shoal.data.shards import Index, store
+from shoal.data.shards.corpus import KEPT_INDEX
 from shoal.errors import UserError
 from shoal.models import partial
 from shoal.runtime.members import known_runs
@@ -95,7 +99,18 @@ def _irreplaceable(folder: RunFolder) -> list[str]:
         return []
     if inputs.record_in(folder.inputs) is None:  # earlier versions kept no copies
         return downloads
-    return [name for name in downloads if not _can_be_restored(cache.cache_folder() / name, folder)]
+    kept = [name for name in downloads if not _can_be_restored(cache.cache_folder() / name, folder)]
+    return kept + _received_shards(folder)
+
+
+def _received_shards(folder: RunFolder) -> list[str]:
+    """The entry with the shards that members have sent to a run, until that has finished."""
+    with suppress(UserError, OSError, ValueError, LookupError):
+        index = Index.read(folder.inputs / KEPT_INDEX)
+        steps = tomllib.loads(folder.job.read_text(encoding="utf-8"))["run"]["steps"]
+        if not any(shard.parts for shard in index.shards) and max(committed(folder.checkpoints), default=0) < steps:
+            return [f"{index.digest}{store.SUFFIX}"]
+    return []
 
 
 def _can_be_restored(download: Path, folder: RunFolder) -> bool:

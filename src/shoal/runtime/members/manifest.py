@@ -381,7 +381,12 @@ async def take(
                 progress(done, total, "shards")
                 _validated(host, lambda artifact=artifact: artifact.hashes)
                 _validated(
-                    host, partial(store.put, number, await downloader.fetch_bytes(artifact, most=SETTINGS_BYTES))
+                    host,
+                    partial(
+                        store.put,
+                        number,
+                        await downloader.fetch_bytes(artifact, most=SETTINGS_BYTES + corpus.index.shard_bytes(number)),
+                    ),
                 )
                 progress(done + artifact.size, total, "shards")
             done += artifact.size
