@@ -2,6 +2,8 @@
 
     python -m gpu.counting '{"hidden_size": 256, …}' TOKENS
 
+Without arguments it prints the operators per layer of the model that ``shoal pretrain`` trains.
+
 Attention, RMS norms and bitsandbytes' dequantisation count as the single kernels that they are on CUDA. Neither they
 nor large products are computed, and the bytes of large products, which are the same on both sides, are not counted.
 """
@@ -20,7 +22,7 @@ from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
 from gpu import stand_in
-from shoal.models import compact, hugging_face, lean, lora, quantize
+from shoal.models import compact, hugging_face, lean, lora, pretraining, quantize
 from shoal.models.lean import norm
 from shoal.models.losses import next_token
 from shoal.utils.torch_private import DispatchMode, without_dispatch_modes
@@ -133,6 +135,26 @@ def _of_peft(sizes: dict[str, int], layers: int, tokens: int, kind: str) -> Coun
     return measured
 
 
+def _of_new_model(sizes: dict[str, int], layers: int, tokens: int) -> Counter[str]:
+    """The model of ``shoal pretrain``, with all weights trained, and without compiling."""
+    sizes = dict(sizes)
+    with torch.device("meta"):
+        model = pretraining.qwen3(sizes.pop("vocab_size"), 4096, num_hidden_layers=layers, **sizes)
+    model = model.to_empty(device="cpu")
+    for tensor in (*model.parameters(), *model.buffers()):
+        tensor.data.fill_(0.01)
+    for parameter in model.parameters():
+        parameter.grad = torch.zeros_like(parameter)  # micro-batches accumulate
+    lean.apply(model, fastest=True)
+    return _measured(model, lambda ids: next_token(model, (ids, ids))[0], tokens)
+
+
+def operators_per_layer_of_new_model() -> int:
+    sizes = {"vocab_size": 256, "hidden_size": 64, "intermediate_size": 128, "head_dim": 32}
+    sizes |= {"num_attention_heads": 2, "num_key_value_heads": 2}
+    return _of_new_model(sizes, 3, 64)["operators"] - _of_new_model(sizes, 2, 64)["operators"]
+
+
 def table(sizes: dict[str, int], tokens: int) -> dict[str, dict[str, int]]:
     """Counts by side and storage. Those of a deep model follow from models of two and three layers."""
     layers = sizes.pop("num_hidden_layers")
@@ -147,4 +169,5 @@ def table(sizes: dict[str, int], tokens: int) -> dict[str, dict[str, int]]:
 if __name__ == "__main__":
     stand_in.install()
     _as_on_cuda()
-    print(json.dumps(table(json.loads(sys.argv[1]), int(sys.argv[2]))))  # noqa: T201
+    result = table(json.loads(sys.argv[1]), int(sys.argv[2])) if sys.argv[1:] else operators_per_layer_of_new_model()
+    print(json.dumps(result))  # noqa: T201

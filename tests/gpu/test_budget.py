@@ -8,6 +8,7 @@ import sys
 import pytest
 
 import forks
+from shoal.cluster.cards import OPERATORS_PER_NEW_LAYER
 
 pytestmark = pytest.mark.system
 
@@ -30,6 +31,12 @@ def test_a_micro_batch_stays_within_its_budget() -> None:
         assert 0 < own["operators"] <= reference["operators"], counts
         assert 0 < own["bytes"] <= reference["bytes"], counts
         assert own["synchronisations"] <= reference["synchronisations"] + 1, counts  # it counts the labelled positions
+
+
+def test_predictions_assume_the_operators_that_a_new_model_has() -> None:
+    ran = forks.run([sys.executable, "-m", "gpu.counting"])
+    assert ran.returncode == 0, ran.stderr
+    assert json.loads(ran.stdout) == pytest.approx(OPERATORS_PER_NEW_LAYER, rel=0.1)
 
 
 def test_a_round_of_streamed_deltas_takes_few_operators_whatever_the_buckets() -> None:

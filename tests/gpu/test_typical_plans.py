@@ -176,7 +176,9 @@ def pretraining_row(recipe, name, hosted):
         )
         fit = fit_checked(job, cluster, hosted=hosted)
     (segment,) = fit.plan.routes[0].segments
-    (device,) = cards.homes([machine.card], 2.5e6, layers=recipe.shape.layers).devices
+    (device,) = cards.homes(
+        [machine.card], 2.5e6, layers=recipe.shape.layers, operators=cards.OPERATORS_PER_NEW_LAYER
+    ).devices
     cells = [
         machine.title,
         "with friends" if hosted else "alone",

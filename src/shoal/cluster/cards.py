@@ -39,6 +39,8 @@ LAUNCH_S = 20e-6
 (vllm-omni, pull request 6516) shows 5 µs in the call and over 30 µs between calls, which profiling inflates."""
 OPERATORS_PER_LAYER = 205
 """In a forward and backward pass of Llama with LoRA. ``benchmarks/operator_counts.py`` counts 192, and 220 in nf4."""
+OPERATORS_PER_NEW_LAYER = 107
+"""The same for the model of ``shoal pretrain``, which has no adapters, if it is not compiled."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,13 +145,16 @@ def device_names(count: int) -> list[str]:
     return ["host", *(f"friend-{number}" for number in range(1, count))]
 
 
-def homes(cards: Sequence[Card], uplink_bytes_per_s: float, *, layers: int = 0) -> Cluster:
+def homes(
+    cards: Sequence[Card], uplink_bytes_per_s: float, *, layers: int = 0, operators: int = OPERATORS_PER_LAYER
+) -> Cluster:
     """One home computer for each card, with the `device_names` in their order.
 
     Args:
         layers: of the model, whose launches set the least time of a pass.
+        operators: of each layer in a pass.
     """
-    pass_time_s = layers * OPERATORS_PER_LAYER * LAUNCH_S
+    pass_time_s = layers * operators * LAUNCH_S
     gpus = [GpuInfo(card.name, FREE_SHARE * card.memory_gib * 2**30) for card in cards]
     cluster = gathered(range(len(cards)), gpus, main_bytes=MAIN_BYTES)
     devices = [

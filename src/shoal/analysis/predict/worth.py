@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from shoal.cluster import Cluster
-from shoal.cluster.cards import MOST_CARDS, Card, device_names, homes
+from shoal.cluster.cards import MOST_CARDS, OPERATORS_PER_LAYER, OPERATORS_PER_NEW_LAYER, Card, device_names, homes
 from shoal.cluster.pass_cost import PassCost
 from shoal.core.graph.layers import repeated
 from shoal.core.world import Peer
@@ -108,7 +108,10 @@ class Homes:
         self._alone: dict[tuple[Card, str], Arrangement | None] = {}
 
     def cluster(self, cards: Sequence[Card]) -> Cluster:
-        return homes(cards, self.uplink_bytes_per_s, layers=self._layers)
+        model = self.job.model
+        is_new = model.pretrained is None and model.uses_transformers and model.adapt.name == "none"
+        operators = OPERATORS_PER_NEW_LAYER if is_new else OPERATORS_PER_LAYER
+        return homes(cards, self.uplink_bytes_per_s, layers=self._layers, operators=operators)
 
     def decide(self, host: Card, *, may_quantise: bool) -> tuple[str, str]:
         """The format of the weights that a host with this card takes, and the line that explains it."""

@@ -30,7 +30,7 @@ TOKENS_PER_LINE = 2**18
 def recipe_for(given: Draft, shape: Shape, tokens: float | None = None) -> Recipe:
     """The recipe for `shape` and `tokens` (default: those that suit it), with whatever `given` has set already."""
     own = {field: number for field, key in SHAPE_KEYS.items() if (number := _number(given, key))}
-    shape = replace(shape, **own)
+    shape = replace(shape, vocab=_number(given, "model.args.vocab") or shape.vocab, **own)
     window = _number(given, "data.sequence") or scaling.window_for(shape)
     tokens = tokens or scaling.tokens_for(shape)
     batch = _number(given, "batch.size") or scaling.batch_for(tokens, window)
