@@ -8,9 +8,9 @@ start: `shoal pretrain` gets 200 MB and 2 GB in files of 20 MB, and an empty cac
 from another offset each time. The figures are those of all its processes when the first step begins: CPU time, and
 the sum of their peaks of resident memory.
 
-estimates: 60 MB of source in files of 180 kB, of which a random third has its letters replaced by Greek ones and a third by
-Chinese ones, with a tokenizer that was trained on the source alone. All blocks are tokenised and compared with their
-windows.
+estimates: 60 MB of source in files of 180 kB, of which a random third has its letters replaced by Greek ones and a
+third by Chinese ones, with a tokenizer that was trained on the source alone. All blocks are tokenised and compared with
+their windows.
 
 mixing: a miniature with shards of 2 kB, so that 2 MB have 40 blocks, about as many as 200 MB. It takes equal parts of
 64 packages. A GPT of two layers makes one pass in each order, with three seeds.
