@@ -203,7 +203,7 @@ async def _run(
             history=history,
             monitor=monitor,
             notices=Notices(world),
-            supply=shards and Supply(world, job, run_options, shards, monitor),
+            supply=None if shards is None else Supply(world, job, run_options, shards, monitor),
         )
         replicas = Replicas if plan.experts is None else ExpertReplicas
         layout = Stages(member) if is_pooled(job) else replicas(member)

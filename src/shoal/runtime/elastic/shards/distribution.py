@@ -88,7 +88,10 @@ class Distribution:
         return [block for block in self.needed(step) if self._holders[block] <= self._hosts]
 
     def to_keep(self, peer: Peer, step: int) -> list[int]:
-        """The blocks that `peer` should fetch in the background: first copies, and then second ones."""
+        """The blocks that `peer` should fetch in the background.
+
+        Second copies come first: the host would have to upload a block again if its only holder left.
+        """
         willing = [friend for friend in self.friends if self._stocks[friend].keeps]
         if peer not in willing or self._has_second_origin:
             return []
@@ -106,4 +109,4 @@ class Distribution:
             ranking = [*filter(None, [users.get(block)]), *willing[start:], *willing[:start]]
             if peer == next(keeper for keeper in ranking if self._machines[keeper] not in machines):
                 (further_copies if machines else first_copies).append(block)
-        return first_copies + further_copies
+        return further_copies + first_copies

@@ -22,6 +22,7 @@ from shoal.runtime.elastic.shards.distribution import Distribution
 from shoal.runtime.elastic.shards.exchange import POLL_S, SHARDS, Exchange
 from shoal.runtime.elastic.shards.holdings import Holdings
 from shoal.runtime.loop.epoch import RunOptions
+from shoal.runtime.loop.report_fields import WaitingFields
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.loop.shard_cache import ShardCache
 from shoal.runtime.step.state_transfer import FIRST_REPORT_S, REPORT_S
@@ -298,7 +299,7 @@ class Supply:
         done, total = self._holdings.progress(blocks)
         verb = "tokenising" if self._holdings.is_origin else "receiving"
         text = f"{verb} this member's next shards of the corpus: {size(done)} of {size(total)}"
-        fields = {"step": self._step, "steps": self._job.run.steps, "text": text}
+        fields: WaitingFields = {"step": self._step, "steps": self._job.run.steps, "text": text}
         self._run_options.tell(Report(kind="waiting", fields=fields))
 
     def _note(self, text: str) -> None:
