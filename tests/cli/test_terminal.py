@@ -27,6 +27,7 @@ MAY_WRITE = {
     "runtime/processes/managers/driver.py": "it passes on what a launcher has printed",
     "runtime/processes/forkserver.py": "to a log",
     "runtime/members/member.py": "to a log",
+    "analysis/predict/pretraining.py": "to its parent",
     "rewards/process.py": "to its parent",
     "simulation/lab/switch.py": "to its parent",
     "simulation/lab/enter.py": "in place of the program that it starts",

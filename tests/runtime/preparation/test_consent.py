@@ -13,7 +13,19 @@ from shoal import cluster as clusters
 from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.models import clip, games, gpt, hugging_face, local, losses, mirror, mixture_gpt, projected, subspace
+from shoal.models import (
+    clip,
+    games,
+    gpt,
+    hugging_face,
+    local,
+    losses,
+    mirror,
+    mixture_gpt,
+    pretraining,
+    projected,
+    subspace,
+)
 from shoal.planners import planning
 from shoal.runtime.preparation.consent import HARMLESS, check, check_plan
 
@@ -40,7 +52,7 @@ def test_the_options_of_a_codec_are_not_a_path(tmp_path: Path) -> None:
 def test_every_built_in_callable_is_listed_as_harmless() -> None:
     shipped = {
         f"{module.__name__}:{name}"
-        for module in (games, gpt, hugging_face, local, losses, mixture_gpt, projected, subspace)
+        for module in (games, gpt, hugging_face, local, losses, mixture_gpt, pretraining, projected, subspace)
         for name, value in vars(module).items()
         if getattr(value, "__module__", "") == module.__name__ and not name.startswith("_")
         if inspect.isfunction(value) or name.endswith("GPT")

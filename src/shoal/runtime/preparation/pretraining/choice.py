@@ -12,6 +12,7 @@ from shoal.core import loading, prompts
 from shoal.data.shards import Survey, survey
 from shoal.errors import Notice, UserError
 from shoal.job import Job
+from shoal.job.model import PRETRAINING
 from shoal.job.paths import absolute
 from shoal.runtime.preparation.choices.corpus import choose_corpus, has_ready_tokens
 from shoal.runtime.preparation.choices.draft import Draft, with_value
@@ -23,7 +24,6 @@ from shoal.runtime.preparation.pretraining import scaling
 from shoal.runtime.preparation.pretraining.dial import Dial, StepTime
 from shoal.runtime.preparation.pretraining.scaling import Recipe, Shape
 from shoal.runtime.preparation.pretraining.settings import (
-    FACTORY,
     SHAPE_KEYS,
     recipe_for,
     set_model,
@@ -184,7 +184,7 @@ def _continues(job: Job, dial: Dial, stored: Job) -> bool:
 def _stored_shape(stored: Job) -> Shape | None:
     """None if another command has written the job."""
     dimensions = {field: stored.model.args.get(key.rpartition(".")[2], 0) for field, key in SHAPE_KEYS.items()}
-    if stored.model.factory != FACTORY or not all(dimensions.values()):
+    if stored.model.factory != PRETRAINING or not all(dimensions.values()):
         return None
     return Shape(vocab=_vocab(stored), **dimensions)
 

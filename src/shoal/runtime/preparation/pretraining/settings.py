@@ -14,7 +14,6 @@ from shoal.utils import toml
 from shoal.utils.files import Source
 from shoal.utils.text import count
 
-FACTORY = PRETRAINING
 SHAPE_KEYS = {
     "layers": "model.args.num_hidden_layers",
     "width": "model.args.hidden_size",
@@ -40,7 +39,7 @@ def recipe_for(given: Draft, shape: Shape, tokens: float | None = None) -> Recip
 
 
 def set_model(draft: Draft, shape: Shape) -> None:
-    draft.default("model.factory", FACTORY, f"Qwen3 with {count(shape.parameters)} parameters, from random weights")
+    draft.default("model.factory", PRETRAINING, f"Qwen3 with {count(shape.parameters)} parameters, from random weights")
     draft.default(SHAPE_KEYS["layers"], shape.layers, "the depth, which grows with the width")
     draft.default(SHAPE_KEYS["width"], shape.width, "the width")
     draft.default(SHAPE_KEYS["mlp_width"], shape.mlp_width, "the MLP's width, which completes the size")
