@@ -177,7 +177,7 @@ def mixing(folder: Path) -> Iterator[list[str]]:
     count = len(train)
     parts = [part for shard in corpus.index.shards[:-1] for part in shard.parts]
     parts.sort(key=lambda part: (part.file, part.place["range"]))
-    pieces = [piece.content for part in parts for piece in pieces_of(part, corpus.index.reading)]
+    pieces = [bytes(piece.content) for part in parts for piece in pieces_of(part, corpus.index.reading)]
     whole = Windows(np.frombuffer(b"".join(pieces), np.uint8), WINDOW)
     orders: dict[str, Callable[[int], tuple[data.Dataset, Sequence[int]]]] = {
         "a full shuffle": lambda seed: (train, data.step_samples(seed, 0, samples=count, size=count)),

@@ -97,9 +97,9 @@ def _widths(layer: Any) -> tuple[int, int]:
     """A layer's inputs and outputs, also if another stage holds its weight."""
     if isinstance(layer, nn.Linear):
         return layer.in_features, layer.out_features
-    if isinstance(layer, LAYERS):
-        return layer.in_channels, layer.out_channels
-    return layer.nx, layer.nf
+    if hasattr(layer, "nf"):
+        return layer.nx, layer.nf
+    return layer.in_channels, layer.out_channels
 
 
 def _names(model: nn.Module, modules: Iterable[nn.Module]) -> frozenset[str]:

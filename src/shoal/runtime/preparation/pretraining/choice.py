@@ -108,10 +108,9 @@ def _new_recipe(draft: Draft, dial: Dial, step_time: StepTime, runs: Path) -> tu
         raise UserError("DATA holds tokens already, so no tokenizer can be trained", key="--tokenizer", hint=hint)
     has_length = dial.tokens is not None or draft.has("run.steps", "run.epochs")
     corpus_tokens = corpus.bytes if corpus.has_ids else corpus.bytes / BYTES_PER_TOKEN
-    parameters = dial.parameters or _parameters_for_time(draft, dial, step_time, vocab, corpus_tokens)
-    is_limited_by_corpus = dial == Dial() and not has_length and _most_parameters(corpus_tokens, vocab) < parameters
-    if is_limited_by_corpus:
-        parameters = _most_parameters(corpus_tokens, vocab)
+    most = _most_parameters(corpus_tokens, vocab) if dial == Dial() and not has_length else math.inf
+    parameters = dial.parameters or _parameters_for_time(draft, dial, step_time, vocab, corpus_tokens, most)
+    is_limited_by_corpus = parameters >= most
     shape = scaling.shape_for(parameters, vocab or _train_tokenizer(draft, corpus, parameters, runs))
     if dial.parameters is not None and shape.parameters > SIZE_TOLERANCE * dial.parameters:
         problem = f"with a tokenizer of {shape.vocab:,} entries, the smallest model has {count(shape.parameters)}"
@@ -122,18 +121,20 @@ def _new_recipe(draft: Draft, dial: Dial, step_time: StepTime, runs: Path) -> tu
         recipe = recipe_for(draft, shape, min(recipe.tokens, most_tokens))
     with progress.activity("timing a step"):
         step_s = step_time(draft, recipe)
-    if dial.parameters is None and not has_length and not is_limited_by_corpus:
-        recipe = dials.filling(dial.time_s or dials.DEFAULT_TIME_S, recipe, step_s)
+    if dial.parameters is None and not has_length:
+        filled = dials.filling(dial.time_s or dials.DEFAULT_TIME_S, recipe, step_s)
+        recipe = recipe if is_limited_by_corpus and recipe.steps < filled.steps else filled
     return recipe, dials.run_seconds(recipe.steps, step_s)
 
 
 def _parameters_for_time(
-    draft: Draft, dial: Dial, step_time: StepTime, vocab: int | None, corpus_tokens: float
+    draft: Draft, dial: Dial, step_time: StepTime, vocab: int | None, corpus_tokens: float, most: float
 ) -> float:
     epochs = draft.job().run.epochs
     tokens = round(epochs * corpus_tokens) if epochs else dial.tokens
+    time_s = dial.time_s or dials.DEFAULT_TIME_S
     with progress.activity("finding the size that fits the time"):
-        return dials.parameters_for(dial.time_s or dials.DEFAULT_TIME_S, draft, step_time, vocab=vocab, tokens=tokens)
+        return dials.parameters_for(time_s, draft, step_time, vocab=vocab, tokens=tokens, most=most)
 
 
 def _most_parameters(corpus_tokens: float, vocab: int | None) -> float:

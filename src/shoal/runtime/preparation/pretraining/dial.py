@@ -65,7 +65,9 @@ def run_seconds(steps: int, step_s: float) -> float:
     return START_S + steps * step_s * (1 + EVALUATION_SHARE)
 
 
-def parameters_for(time_s: float, given: Draft, step_time: StepTime, *, vocab: int | None, tokens: int | None) -> float:
+def parameters_for(
+    time_s: float, given: Draft, step_time: StepTime, *, vocab: int | None, tokens: int | None, most: float = math.inf
+) -> float:
     """The size of the model whose run takes `time_s`.
 
     A larger model uses a device better, so the speed is measured again until the size stays.
@@ -73,17 +75,18 @@ def parameters_for(time_s: float, given: Draft, step_time: StepTime, *, vocab: i
     Args:
         vocab: of the tokenizer, if that is given.
         tokens: the length of the run, if that is given.
+        most: no larger model is timed or returned.
     """
 
     def recipe(parameters: float) -> Recipe:
         return recipe_for(given, scaling.shape_for(parameters, vocab), tokens)
 
-    parameters = FIRST_GUESS
+    parameters = min(FIRST_GUESS, most)
     for _ in range(ROUNDS):
         timed = recipe(parameters)
         flops = timed.flops_per_step * steps_within(time_s, step_time(given, timed))
         before = parameters
-        parameters = largest_size(lambda size, flops=flops: _flops_of(recipe(size)) <= flops)
+        parameters = min(most, largest_size(lambda size, flops=flops: _flops_of(recipe(size)) <= flops))
         if 1 / SETTLED < parameters / before < SETTLED:
             break
     return parameters
