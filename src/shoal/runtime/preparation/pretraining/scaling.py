@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
-from itertools import chain
 
 SMALLEST = 50_000
 LARGEST = 30_000_000_000
@@ -28,6 +27,8 @@ WIDTH_PER_LAYER = 64
 NARROW = 512
 """Below this width, a model has one layer more."""
 FEWEST_LAYERS = 2
+HEAD_WIDTHS = (128, 96, 64, 32)
+"""The widest one that gives at least two heads is taken. Narrow heads learn much later to copy from the context."""
 GATED_WIDTH = 8 / 3
 """Of the MLP, over the model's width. It then has as many parameters as an ungated one of four times the width."""
 ALIGNMENT = 32
@@ -52,7 +53,7 @@ DECAY_SHARE = 0.65
 FLOOR = 0.05
 
 _SIZE_WEIGHT = 5.0
-_WIDTHS = tuple(chain(range(32, 256, 32), range(256, 768, 64), range(768, 16_384, 128)))
+_WIDTHS = (32, 64, 96, 128, 192, 256, 320, *range(384, 16_384, 128))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,7 +159,7 @@ def batch_for(tokens: float, window: int) -> int:
 
 
 def _usual_shape(width: int, vocab: int) -> Shape:
-    head_width = 128 if width >= REFERENCE_WIDTH else 64 if width >= 256 else 32
+    head_width = next((each for each in HEAD_WIDTHS if each < width and width % each == 0), width)
     layers = math.ceil(width / WIDTH_PER_LAYER) + (width < NARROW)
     mlp_width = _aligned(GATED_WIDTH * width)
     return Shape(vocab=vocab, layers=layers, width=width, head_width=head_width, mlp_width=mlp_width)
