@@ -39,10 +39,7 @@ LONG_RUN_EXPONENT = 0.383
 SHORT_RUN_EXPONENT = 0.8
 """The batch grows with the tokens to these powers, above and below the reference. A short run needs enough steps."""
 RATE = 0.1
-"""The learning rate times the root of the width, at the reference."""
-SHORT_RUN_RATE_EXPONENT = -0.075
-SHORTEST_TRIAL = 500_000
-"""Tokens. A shorter run gets no higher rate."""
+"""The learning rate times the root of the width."""
 EMBEDDING_FACTOR = 14.0
 HEAD_FACTOR = 2.0
 BETAS = (0.65, 0.96)
@@ -109,10 +106,9 @@ class Recipe:
 
     @property
     def learning_rate(self) -> float:
-        """That of the hidden matrices. It is higher for a shorter run or a larger batch than the reference's."""
-        length_factor = min(1.0, max(SHORTEST_TRIAL, self.tokens) / REFERENCE_TOKENS) ** SHORT_RUN_RATE_EXPONENT
+        """That of the hidden matrices. Beyond the reference batch it grows with the root of the batch."""
         batch_factor = math.sqrt(max(1.0, self.tokens_per_step / REFERENCE_BATCH))
-        return float(f"{RATE * length_factor * batch_factor / math.sqrt(self.shape.width):.2g}")
+        return float(f"{RATE * batch_factor / math.sqrt(self.shape.width):.2g}")
 
     @property
     def warmup(self) -> int:
