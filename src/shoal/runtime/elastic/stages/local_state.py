@@ -136,6 +136,7 @@ class LocalState:
             hosts={device.name: device.host for device in cluster.devices},
             bandwidths={peer: cluster.link(me, peer).bandwidth_bytes_per_s for peer in cluster.peers if peer != me},
             epoch=self._world.members.epoch,
+            since=self._world.members.since,
             attendance=self._attendance,
             on_wait=self._on_wait,
         )

@@ -121,6 +121,7 @@ class Replicator:
         writers: the members that have a shard.
         hosts: of all members.
         bandwidths: in bytes/s, to each other member.
+        since: the first step of that epoch. Copies may still be under way when the next one has begun.
         on_wait: is told what a checkpoint waits for, if training has stopped for it and the wait is long.
         free_share: the part of this member's uplink that training leaves free, of which copies take `LINK_SHARE`.
     """
@@ -133,6 +134,7 @@ class Replicator:
     hosts: Mapping[Peer, str]
     bandwidths: Mapping[Peer, float]
     epoch: int
+    since: int
     attendance: Attendance
     on_wait: Callable[[str], None]
     free_share: float = 1.0
@@ -350,7 +352,7 @@ class Replicator:
         return Tag(kind, part=(self.epoch, step))
 
     def _shard_tag(self, info: ShardInfo, step: int) -> Tag:
-        return Tag(SHARD, self.world.members.since, (self.epoch, step, info.peer))
+        return Tag(SHARD, self.since, (self.epoch, step, info.peer))
 
 
 def _info(header: Mapping[str, Any], peer: Peer, step: int, *, source: Peer) -> ShardInfo:
