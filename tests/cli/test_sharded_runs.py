@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -42,6 +43,9 @@ def _project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def final_loss(shoal: Shoal, *words: object) -> float:
     ran = shoal(*words, "--json")
     assert ran.status == 0, ran.err
+    for thread in threading.enumerate():  # a simulation in this process leaves them writing into the cache
+        if thread.name == "tokenising ahead":
+            thread.join(60)
     return json.loads(ran.out.splitlines()[-1])["held_out_loss"]
 
 
