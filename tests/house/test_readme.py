@@ -43,7 +43,7 @@ LENT = "cli/test_lending.py::test_a_lent_machine_serves_three_runs_of_its_host_a
 CACHE = "cli/test_cache.py::test_the_cache_is_listed_limited_and_cleared"
 PRETRAINED = "cli/test_pretrained_model.py::test_a_new_model_continues_a_text_everywhere_and_becomes_a_chat_model"
 ELSEWHERE = {
-    "shoal pretrain src tests --time 3m": (
+    "shoal pretrain src --time 3m": (
         "cli/test_pretrain_command.py::test_a_timed_run_is_resumed_whatever_the_speed_is_then"
     ),
     "shoal worth --size 560M --card 4090x8": "cli/test_pretrain_command.py::test_worth_gives_the_hours_and_the_traffic",
