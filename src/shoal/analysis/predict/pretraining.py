@@ -14,7 +14,7 @@ import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from statistics import median
+from statistics import fmean
 
 import torch
 
@@ -46,7 +46,8 @@ LARGEST_ON_GPU = 124e6
 """The parameters of a model that is timed. A larger one is taken to attain the same FLOP/s."""
 PASS_TOKENS = 2048
 """The most tokens of a timed pass, unless one window has more."""
-MEASURING_S = 1.0
+MEASURING_S = 4.0
+"""Processors change their speed from second to second, and the slow moments count in a run."""
 FEWEST_STEPS = 3
 DEADLINE_S = 300.0
 BUCKET_BYTES = 25 * 2**20
@@ -185,7 +186,7 @@ def _time_steps(world: World, job: Job) -> tuple[float, float]:
         gpu.synchronize(device)
         passes.append(passed - began)
         updates.append(world.now() - passed)
-    return median(passes[1:]), median(updates[1:])
+    return fmean(passes[1:]), fmean(updates[1:])
 
 
 if __name__ == "__main__":
