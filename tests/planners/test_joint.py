@@ -12,11 +12,11 @@ from shoal.core.network.measured import LinkTable
 from shoal.job import Job, dump, load
 from shoal.job.stored import load_stored, resumed
 from shoal.mixing.loss_costs import LONG_STEPS, steps_per_exact_step
+from shoal.mixing.prices import steps_of
 from shoal.planners import planning
 from shoal.planners._links import LinkCosts
 from shoal.planners._replica_links import ReplicaLinks
 from shoal.planners.joint import Comparison, compare
-from shoal.planners.loss_costs import steps_of
 from shoal.simulation.jobs import judge
 
 FAR_PAIRS = cluster_text(*(site(number, within="400 kbps") for number in range(2)))

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import accumulate, product
 from typing import Any
 
+from shoal.core.plan import Plan
 from shoal.core.world import Peer
+from shoal.job import Job
 from shoal.mixing._delta_messages import SIGNS
 from shoal.mixing._delta_owners import overlap_of, turns_of
 from shoal.mixing._lookups import lookup_bytes, sends_head_early
 from shoal.mixing._spares import window_of
 from shoal.mixing.agreed import OVERLAP
+from shoal.mixing.cut_costs import codec_steps, coded_cuts
 from shoal.mixing.group_links import Group, Network, Sizes
-from shoal.mixing.group_rule import SMALLEST_GROUP, outer_momentum
+from shoal.mixing.group_rule import ADAPTIVE_OPTIMIZERS, SMALLEST_GROUP, effective_members, outer_momentum
 from shoal.mixing.loss_costs import CODECS, steps_per_exact_step
 from shoal.utils.text import plural
 
@@ -263,3 +266,33 @@ def _streamed(fixed: Mapping[str, Any], group: Group, steps: float | None) -> It
         if is_large and steps is not None:
             momentum = outer_momentum(members=members, period=period, rounds=steps / group.stride / period)
         yield Deltas(period, group.stride, fixed.get("momentum", momentum), owners, hops)
+
+
+def written_method(job: Job) -> Method | None:
+    """The method that the job runs with fixed membership, if it names `ADAPTIVE` for all parameters."""
+    if job.mixing.name != ADAPTIVE or job.mixing.group:
+        return None
+    options = {**dict(job.options["mixing"]), **job.mixing.extra}  # a codec has the name that the job gives it
+    keys = ("period", "momentum", "owners", "hops") if options["period"] else ("codec", "hops", "late")
+    return method_of({key: options[key] for key in keys})
+
+
+def methods_for(job: Job, fixed: Mapping[str, Any], group: Group) -> Iterator[Method]:
+    """Those of an elastic run with these `fixed` options. Chunks stay equal, so that the job names no device."""
+    follows_rule = job.optimizer.name in ADAPTIVE_OPTIMIZERS and not job.data.private
+    for method in allowed_methods(fixed, group, can_stream=True, steps=job.run.steps if follows_rule else None):
+        yield replace(method, owners={}) if isinstance(method, Deltas) else method
+
+
+def method_steps(job: Job, method: Method, shares: list[int]) -> float:
+    """For replicas with these `shares` of the batch."""
+    all_weights = job.model.adapt.name == "none"
+    return method.steps_per_exact_step(workers=effective_members(shares), steps=job.run.steps, all_weights=all_weights)
+
+
+def steps_of(job: Job, plan: Plan) -> float:
+    """For the synchronisation and the codecs of `plan` together."""
+    method = written_method(job)
+    shares = [route.share for route in plan.routes]
+    steps = 1.0 if method is None else method_steps(job, method, shares)
+    return steps * codec_steps(job, coded_cuts(plan))

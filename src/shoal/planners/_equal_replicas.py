@@ -15,8 +15,9 @@ from itertools import groupby, pairwise
 
 from shoal.core.plan import BlockSpec, ParamSlice
 from shoal.job import Job
+from shoal.mixing.cut_costs import codec_steps
 from shoal.mixing.group_links import Group, Sizes
-from shoal.mixing.prices import Method
+from shoal.mixing.prices import Method, method_steps
 from shoal.planners._chain import Chain
 from shoal.planners._estimate import Estimator, RouteScore
 from shoal.planners._grouping import counts
@@ -24,7 +25,6 @@ from shoal.planners._protocol import Problem, Score
 from shoal.planners._replica_links import ReplicaLinks
 from shoal.planners._search import Search
 from shoal.planners._state import Pipe, State, alone
-from shoal.planners.loss_costs import codec_steps, method_steps
 
 MOST_REPLICAS = 64
 """Larger groups gain nothing, by `shoal.mixing.loss_costs`."""

@@ -12,14 +12,13 @@ from shoal.data.packing import fill_of
 from shoal.errors import UserError
 from shoal.job import AUTO
 from shoal.job.tables import Compression
-from shoal.mixing.prices import ADAPTIVE
+from shoal.mixing.prices import ADAPTIVE, steps_of, written_method
 from shoal.planners._attempts import Attempts, Solution
 from shoal.planners._baseline import one_route
 from shoal.planners._equal_replicas import Methods, Replicas, ReplicaSearch
 from shoal.planners._estimate import estimate
 from shoal.planners._sites import least_step_s, single_devices, sites
 from shoal.planners._write_out import check_job, for_mean_sample, prediction, write_out
-from shoal.planners.loss_costs import steps_of, written_method
 
 EQUAL_REPLICAS = "equal replicas"
 """Their `Plan.found_by`."""

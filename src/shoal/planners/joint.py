@@ -25,21 +25,13 @@ from shoal.errors import UserError
 from shoal.job import AUTO, Job
 from shoal.job.stored import leaves_codec_open
 from shoal.job.tables import USUAL_BUCKET, Compression, Mix
-from shoal.mixing.prices import ADAPTIVE, POLICY_OPTIONS
+from shoal.mixing.cut_costs import CUT_CODECS, codec_of, codec_steps, coded_cuts
+from shoal.mixing.prices import ADAPTIVE, POLICY_OPTIONS, methods_for, steps_of, written_method
 from shoal.planners._attempts import Attempts, Solution
 from shoal.planners._candidates import tried
 from shoal.planners._equal_replicas import Replicas
 from shoal.planners._fastest import alone, among_sites, cost_s, equal_replicas
 from shoal.planners._scoring import Judge
-from shoal.planners.loss_costs import (
-    CUT_CODECS,
-    codec_of,
-    codec_steps,
-    coded_cuts,
-    methods_for,
-    steps_of,
-    written_method,
-)
 from shoal.utils.text import clock
 
 CUTTER = "op-fence"

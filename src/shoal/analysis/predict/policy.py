@@ -35,7 +35,7 @@ from shoal.job.tables import USUAL_BUCKET, Mix
 from shoal.mixing import prices
 from shoal.mixing.group_links import Group, Sizes
 from shoal.mixing.loss_costs import CODECS
-from shoal.mixing.prices import ADAPTIVE
+from shoal.mixing.prices import ADAPTIVE, method_steps, methods_for
 from shoal.planners import planning, sync
 from shoal.planners._bytes import state_bytes_per_element
 from shoal.planners._collectives import DirectAllReduce, per_byte_s
@@ -43,7 +43,6 @@ from shoal.planners._equal_replicas import MOST_REPLICAS
 from shoal.planners._links import LinkCosts
 from shoal.planners._replica_links import ReplicaLinks
 from shoal.planners.joint import Comparison, compare
-from shoal.planners.loss_costs import method_steps, methods_for
 from shoal.simulation.jobs.evaluator import judge, rehearsed
 from shoal.simulation.jobs.steady_state import CROWDED, messages
 from shoal.utils.units import show_seconds
