@@ -2,10 +2,19 @@
 
 import math
 from itertools import pairwise
+from typing import Any
 
 import pytest
+import torch
 
-from shoal.mixing.group_rule import effective_members, inner_decays, lr_factor, outer_momentum
+from shoal.mixing.group_rule import (
+    effective_members,
+    follows_rule,
+    inner_decays,
+    is_adaptive_optimizer,
+    lr_factor,
+    outer_momentum,
+)
 
 SIZES = (3, 4, 8, 16, 32, 64)
 
@@ -49,3 +58,11 @@ def test_the_inner_optimizer_forgets_sooner_only_under_outer_momentum():
     assert inner_decays(muon, 0.0) == {"betas": (0.9, 0.99), "momentum": 0.95}
     assert inner_decays(muon, 0.6) == {"betas": (0.5, 0.99), "momentum": 0.8}
     assert inner_decays({"betas": (0.2, 0.99)}, 0.6) == {"betas": (0.2, 0.99)}
+
+
+@pytest.mark.parametrize(("name", "kind"), [("adamw", torch.optim.AdamW), ("sgd", torch.optim.SGD)])
+def test_a_job_and_a_script_with_the_same_optimizer_get_the_same_rule(name: str, kind: Any) -> None:
+    for optimizer in (name, kind([torch.zeros(1, requires_grad=True)], lr=0.1)):
+        assert is_adaptive_optimizer(optimizer) == (name == "adamw")
+        assert follows_rule(optimizer, is_private=False) == (name == "adamw")
+        assert not follows_rule(optimizer, is_private=True)

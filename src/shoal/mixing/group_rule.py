@@ -22,8 +22,9 @@ from collections.abc import Collection, Mapping
 from math import inf, sqrt
 from typing import Any
 
+from torch.optim import SGD, Optimizer
+
 ADAPTIVE_OPTIMIZERS = ("adam", "adamw", "accum-adam", "accum-adamw", "muon")
-"""Those that normalise the gradient, and so its noise. The rule changes nothing for others."""
 NOISE_SHARE = 2 / 3
 """Of the second moment of a whole batch's gradient. With this value two members and a period of 1 reach one machine's
 loss, and not a lower one, so the gain only makes up for their smaller batches."""
@@ -38,6 +39,22 @@ MOST_STRIDE = 16
 """The most of the job's steps that a group takes at once."""
 INNER_BETA = 0.5
 INNER_MUON_MOMENTUM = 0.8
+
+
+def is_adaptive_optimizer(optimizer: str | Optimizer) -> bool:
+    """Whether a job's optimizer of this name, or a script's own, normalises the gradient, and so its noise.
+
+    Scripts take theirs from many libraries, in which nearly all but SGD do.
+    """
+    return optimizer in ADAPTIVE_OPTIMIZERS if isinstance(optimizer, str) else not isinstance(optimizer, SGD)
+
+
+def follows_rule(optimizer: str | Optimizer, *, is_private: bool) -> bool:
+    """Whether a group with this `optimizer` may use outer momentum and a larger batch.
+
+    Both assume that the members' gradients differ only by noise, which does not hold for private data.
+    """
+    return is_adaptive_optimizer(optimizer) and not is_private
 
 
 def gain(parts: float) -> float:

@@ -18,7 +18,7 @@ from shoal.mixing._spares import window_of
 from shoal.mixing.agreed import OVERLAP
 from shoal.mixing.cut_costs import codec_steps, coded_cuts
 from shoal.mixing.group_links import Group, Network, Sizes
-from shoal.mixing.group_rule import ADAPTIVE_OPTIMIZERS, SMALLEST_GROUP, effective_members, outer_momentum
+from shoal.mixing.group_rule import SMALLEST_GROUP, effective_members, follows_rule, outer_momentum
 from shoal.mixing.loss_costs import CODECS, steps_per_exact_step
 from shoal.utils.text import plural
 
@@ -279,8 +279,8 @@ def written_method(job: Job) -> Method | None:
 
 def methods_for(job: Job, fixed: Mapping[str, Any], group: Group) -> Iterator[Method]:
     """Those of an elastic run with these `fixed` options. Chunks stay equal, so that the job names no device."""
-    follows_rule = job.optimizer.name in ADAPTIVE_OPTIMIZERS and not job.data.private
-    for method in allowed_methods(fixed, group, can_stream=True, steps=job.run.steps if follows_rule else None):
+    steps = job.run.steps if follows_rule(job.optimizer.name, is_private=job.data.private) else None
+    for method in allowed_methods(fixed, group, can_stream=True, steps=steps):
         yield replace(method, owners={}) if isinstance(method, Deltas) else method
 
 

@@ -19,6 +19,7 @@ from shoal.api.sharing.notes import say
 from shoal.api.sharing.rows import Rows, next_shuffle_seed
 from shoal.api.sharing.weights import Weights
 from shoal.errors import ShoalError
+from shoal.mixing.group_rule import is_adaptive_optimizer
 from shoal.runtime.scripts.channel import Answer, Order
 from shoal.runtime.scripts.terms import Terms
 from shoal.utils.text import plural
@@ -72,7 +73,7 @@ class Steps:
         self._trained = first
         """The steps that the script's optimizer has taken."""
         self._lr_factor = 1.0
-        self._is_adaptive = not isinstance(optimizer, torch.optim.SGD)
+        self._is_adaptive = is_adaptive_optimizer(optimizer)
         self._rates: list[Any] = []
         self._hooks = [
             optimizer.register_step_pre_hook(self._scale_rates),

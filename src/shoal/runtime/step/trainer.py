@@ -19,7 +19,7 @@ from shoal.data import Drawn, Leases, samples_at
 from shoal.data.leases import Span, joined
 from shoal.mixing import Mixing, Traits, adaptive, mixing_of
 from shoal.mixing.capabilities import EarlyHead
-from shoal.mixing.group_rule import ADAPTIVE_OPTIMIZERS, inner_decays, lr_factor
+from shoal.mixing.group_rule import inner_decays, is_adaptive_optimizer, lr_factor
 from shoal.optim import LearningRate
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.division import divide
@@ -206,7 +206,7 @@ class Trainer:
                 batch = sum(self.shares.values())
                 rounds = job.run.steps * job.batch.size / batch / adaptive.period_of(mixing)
                 factor = lr_factor(self.shares[name], batch, adaptive.momentum_of(mixing), rounds)
-                return factor if self._is_adaptive else 1.0
+                return factor if is_adaptive_optimizer(job.optimizer.name) else 1.0
             return 1.0 if is_weighted else step_length(mixing.traits, self.shares, name, self.plan.island)
 
         for stage in self.pipeline.stages.values():
@@ -214,14 +214,11 @@ class Trainer:
         for block in self._blocks.values():
             block.lr = self._rate(t) * lr_multiplier(mixing_of(self.mixing, block))
 
-    @property
-    def _is_adaptive(self) -> bool:
-        return self.pipeline.job.optimizer.name in ADAPTIVE_OPTIMIZERS
-
     def _set_decays(self) -> None:
         """Suit the optimizers to this epoch's outer momentum. They may come from an epoch with another."""
-        options = self.pipeline.job.options.get("optim")
-        if self._is_adaptive and options is not None:
+        job = self.pipeline.job
+        options = job.options.get("optim")
+        if is_adaptive_optimizer(job.optimizer.name) and options is not None:
             for block in self._blocks.values():
                 momentum = adaptive.momentum_of(mixing_of(self.mixing, block))
                 block.group().update(inner_decays(dict(options), momentum))

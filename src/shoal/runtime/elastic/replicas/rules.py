@@ -12,7 +12,7 @@ from shoal.core.world import Peer
 from shoal.data import Drawn
 from shoal.data.block_leases import BlockOrder
 from shoal.job import Job
-from shoal.mixing.group_rule import ADAPTIVE_OPTIMIZERS, MOST_STRIDE
+from shoal.mixing.group_rule import MOST_STRIDE, follows_rule
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.decision import Decision, Role, Rules
 from shoal.runtime.elastic.replicas.assignment import Assignment, assign, recovery_of, settled
@@ -144,7 +144,7 @@ class ReplicaRules(Rules[MemberState, Assignment]):
         reports = sound_reports(reports)
         computes = {peer: report.compute for peer, report in reports.items()}
         is_rough = any(each.is_rough for each in computes.values())
-        follows_rule = self.job.optimizer.name in ADAPTIVE_OPTIMIZERS and not (is_rough or self.job.data.private)
+        has_rule = follows_rule(self.job.optimizer.name, is_private=self.job.data.private) and not is_rough
         tuner = Tuner(
             plan=self._plan,
             micro=max(1, min(each.micro for each in computes.values())),
@@ -152,9 +152,9 @@ class ReplicaRules(Rules[MemberState, Assignment]):
             costs={peer: each.pass_cost for peer, each in computes.items() if each.pass_cost is not None},
             links={peer: _steadied(report.links.near) for peer, report in reports.items()},
             fixed=self.job.mixing.extra if self._tunes and is_adaptive(self.job) else None,
-            follows_rule=follows_rule,
+            follows_rule=has_rule,
             all_weights=trains_all_weights(self.job),
-            most_stride=MOST_STRIDE if follows_rule and self.job.batch.adjustable else 1,
+            most_stride=MOST_STRIDE if has_rule and self.job.batch.adjustable else 1,
             everyone=self.job.data.private,
             machines={peer: each.machine for peer, each in computes.items()},
             byte_s={peer: each.byte_s for peer, each in computes.items()},
