@@ -11,7 +11,7 @@ from torch.utils.data import ChainDataset, DataLoader, Dataset
 import shoal
 from shoal.api.sharing import description
 from shoal.api.sharing.rows import Rows, next_shuffle_seed
-from shoal.api.sharing.weights import Weights
+from shoal.api.sharing.weights import TrainableWeights
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.scripts import jobs, terms
@@ -22,7 +22,7 @@ def described(*, rate=0.01, rank=2, base=0, rows=20, shift=0, dtype=torch.float3
     model = nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, rank)).to(dtype)
     loader = DataLoader([{"ids": torch.tensor([n, n + shift])} for n in range(rows)], batch_size=4)
     own = {
-        **description.model_terms(model, Weights(model)),
+        **description.model_terms(model, TrainableWeights(model)),
         **description.optimizer_terms(torch.optim.AdamW(model[1].parameters(), lr=rate)),
         **description.data_terms(Rows(loader)),
         "the chat template": "{% if system %}" * 10 + template,
@@ -105,7 +105,7 @@ def test_scripts_and_jobs_do_not_join_each_other() -> None:
 @pytest.mark.parametrize("is_frozen", [False, True])
 def test_a_script_that_trains_an_adapter_is_priced_and_relayed_as_one(is_frozen: bool) -> None:
     model = nn.Sequential(nn.Linear(8, 8).requires_grad_(not is_frozen), nn.Linear(8, 1))
-    job = hosted(described(), is_adapter=Weights(model).is_adapter)
+    job = hosted(described(), is_adapter=TrainableWeights(model).is_adapter)
     assert jobs.trains_all_weights(job) is not is_frozen
 
 

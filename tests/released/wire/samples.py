@@ -20,7 +20,7 @@ from shoal.core.world import Members, Payload, Tag
 from shoal.mixing._delta_messages import Signs, encode
 from shoal.runtime.elastic.replicas.bases import SNAPSHOT_CODEC
 from shoal.runtime.elastic.replicas.member_state import MemberState
-from shoal.runtime.elastic.reports import Compute, Links, MemberReport
+from shoal.runtime.elastic.reports import Compute, MemberLinks, MemberReport
 from shoal.runtime.lending import protocol as lending
 from shoal.runtime.lending.listener import HostDoor
 from shoal.runtime.roster.time_breakdown import Spent
@@ -141,7 +141,7 @@ async def _training() -> dict[str, bytes]:
     world.spawn = lambda coro, name: asyncio.create_task(coro)
     world.recv = mock.AsyncMock(side_effect=lambda *_, **__: SimpleNamespace(body=world.send.call_args.args[2]))
     report = MemberReport(
-        held=MemberState(line="line", done=3), compute=Compute(speed=0.5), links=Links(near={FRIEND: (0.25, 1e6)})
+        held=MemberState(line="line", done=3), compute=Compute(speed=0.5), links=MemberLinks(near={FRIEND: (0.25, 1e6)})
     )
     await decisions.all_gather(world, Tag("report"), report)
     (compressed,) = world.send.await_args.args[2].tensors

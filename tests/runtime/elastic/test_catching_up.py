@@ -16,7 +16,7 @@ from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.world import Peer
 from shoal.mixing.agreed import AGREED
-from shoal.runtime.elastic.replicas.layout import Replicas
+from shoal.runtime.elastic.replicas.layout import ReplicaLayout
 from shoal.runtime.elastic.stages.replication import SHARD
 from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, Partition, Strain
 from shoal.simulation.virtual.world import VirtualWorld
@@ -55,14 +55,14 @@ def wide_job(make_job):
 
 
 def test_a_joiner_keeps_its_snapshot_under_an_epoch_every_five_seconds(wide_job, monkeypatch):
-    before_step = Replicas.before_step
+    before_step = ReplicaLayout.before_step
 
     async def renewing(layout):
         if layout._history.done % round(5 / STEP_S) == 0:
             layout._world.renew()
         await before_step(layout)
 
-    monkeypatch.setattr(Replicas, "before_step", renewing)
+    monkeypatch.setattr(ReplicaLayout, "before_step", renewing)
     played = train(wide_job, cards(2), Arrive(B, 10.0), first=1, numeric=False)
     assert sum(choice["standby"] == (B,) for choice in played.choices) >= 4
     assert 1.0 <= snapshots(played) < 1.2

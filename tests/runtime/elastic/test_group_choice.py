@@ -12,7 +12,7 @@ from shoal.cluster.pass_cost import PassCost
 from shoal.runtime.elastic.decision import decide
 from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
-from shoal.runtime.elastic.reports import Compute, Links, MemberReport, Wishes
+from shoal.runtime.elastic.reports import Compute, MemberLinks, MemberReport, Wishes
 from shoal.runtime.preparation.defaults import open_defaults
 
 pytestmark = pytest.mark.system
@@ -36,7 +36,7 @@ def decided(members, card="T4", *settings, uplinks=None, speeds=None, noise=0.0,
         return MemberReport(
             held=MemberState(met=(0,) * crowds.BUCKETS),
             compute=Compute(machine=peer, speed=noisy(cost.speed), pass_cost=cost, micro=BATCH),
-            links=Links(near={other: (noisy(0.02), noisy(uplink)) for other in peers if other != peer}),
+            links=MemberLinks(near={other: (noisy(0.02), noisy(uplink)) for other in peers if other != peer}),
             wishes=Wishes(is_host=peer == HOST),
         )
 

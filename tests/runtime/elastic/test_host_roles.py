@@ -11,7 +11,7 @@ from runtime.worlds.clusters import flat
 from shoal.runtime.elastic.replicas.choice import Holders
 from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
-from shoal.runtime.elastic.reports import Compute, Links, MemberReport
+from shoal.runtime.elastic.reports import Compute, MemberLinks, MemberReport
 from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, Strain
 
 pytestmark = pytest.mark.system
@@ -135,7 +135,7 @@ def test_a_host_stays_a_worker_while_only_it_has_what_it_has_learnt_alone(job):
     rules = ReplicaRules(job.with_values({"run.steps": 1000}), plan_of(job))
     links = {a: dict.fromkeys((A, B, C), (0.02, UPLINK / 20 if a == A else 4 * UPLINK)) for a in (A, B, C)}
     reports = {
-        peer: MemberReport(held=MemberState(), compute=Compute(speed=12 / STEP_S), links=Links(near=links[peer]))
+        peer: MemberReport(held=MemberState(), compute=Compute(speed=12 / STEP_S), links=MemberLinks(near=links[peer]))
         for peer in (A, B, C)
     }
     joiners = frozenset((B, C))

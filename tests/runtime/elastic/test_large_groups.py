@@ -8,7 +8,7 @@ import pytest
 from runtime.elastic.crowds import ARRIVAL_S, HOST, UPLINK_BYTES_PER_S, Crowd, in_pair, measure
 from shoal.runtime.elastic.links import wanted_links
 from shoal.runtime.elastic.monitor import HICCUP_S
-from shoal.runtime.elastic.reports import Links
+from shoal.runtime.elastic.reports import MemberLinks
 
 pytestmark = pytest.mark.system
 
@@ -42,10 +42,10 @@ def test_a_member_measures_as_few_links_in_a_larger_group():
 
 def test_a_departure_from_a_large_group_needs_no_measurement():
     peers = "abcdef"
-    links = {peer: Links(unmeasured=tuple((peers * 2)[k + 2 : k + 5])) for k, peer in enumerate(peers)}
+    links = {peer: MemberLinks(unmeasured=tuple((peers * 2)[k + 2 : k + 5])) for k, peer in enumerate(peers)}
     machines = {peer: peer for peer in peers}
     assert not any(wanted_links(links, machines, again=False).values())
-    wanted = wanted_links(links | {"c": Links(unmeasured=tuple("defa"))}, machines, again=False)
+    wanted = wanted_links(links | {"c": MemberLinks(unmeasured=tuple("defa"))}, machines, again=False)
     assert {peer: others for peer, others in wanted.items() if others} == {"a": ["c"], "c": ["d", "e"]}
 
 

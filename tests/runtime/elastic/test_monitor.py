@@ -14,7 +14,7 @@ from runtime.worker.test_slow_uplinks import STEP_S, WIDER, A, B, cards
 from runtime.worlds.clusters import flat
 from shoal.core.world import World
 from shoal.job import Job
-from shoal.runtime.elastic.forecast import Forecast
+from shoal.runtime.elastic.forecast import EpochForecast
 from shoal.runtime.elastic.known_links import KnownLinks
 from shoal.runtime.elastic.monitor import MOST_CAUTION, Monitor
 from shoal.simulation.virtual.faults import Strain
@@ -36,7 +36,7 @@ def test_a_host_whose_uplink_stalls_is_bypassed_by_its_friends(make_job: Callabl
 
 
 @dataclass(frozen=True, kw_only=True)
-class Hopeful(Forecast):
+class Hopeful(EpochForecast):
     """It always promises a gain."""
 
     def gain_with_speeds(self, speeds: Mapping[str, float]) -> float:

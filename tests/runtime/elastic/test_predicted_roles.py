@@ -20,7 +20,7 @@ from shoal.runtime.elastic.meeting import ROLES, digest
 from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
 from shoal.runtime.elastic.reports import MemberReport
-from shoal.runtime.elastic.stages.messages import Shards
+from shoal.runtime.elastic.stages.messages import StageState
 from shoal.runtime.elastic.stages.placement import Placement
 from shoal.runtime.elastic.stages.pool_plans import planned
 from shoal.runtime.elastic.stages.rules import StageRules
@@ -130,6 +130,6 @@ def test_the_log_reproduces_the_decisions_of_a_pool(make_job, tmp_path):
         await work(world, job, plan, folder=RunFolder(tmp_path / world.me).make(), cluster=CLUSTER)
 
     simulation.run(program, peers=CLUSTER.peers[:3])
-    decisions = replayed(simulation, Shards, StageRules(job, initial=Placement(plan, CLUSTER)))
+    decisions = replayed(simulation, StageState, StageRules(job, initial=Placement(plan, CLUSTER)))
     assert B in decisions[0].active
     assert B not in decisions[-1].roles

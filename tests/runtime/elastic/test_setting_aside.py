@@ -9,7 +9,7 @@ from shoal.data import Drawn, Leases
 from shoal.runtime.elastic.decision import Role, decide
 from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
-from shoal.runtime.elastic.reports import Compute, Faults, Links, MemberReport, Progress, Wishes
+from shoal.runtime.elastic.reports import Compute, Faults, MemberLinks, MemberProgress, MemberReport, Wishes
 
 pytestmark = pytest.mark.system
 
@@ -39,7 +39,7 @@ def reports(rules):
         peer: MemberReport(
             held=held,
             compute=Compute(machine=peer, speed=10.0, micro=4),
-            links=Links(near={other: SLOW for other in PEERS if other != peer}),
+            links=MemberLinks(near={other: SLOW for other in PEERS if other != peer}),
             wishes=Wishes(is_host=peer == A),
             faults=Faults(is_judge=True),
         )
@@ -89,6 +89,6 @@ def test_it_does_not_train_on_when_it_is_left_alone(rules, reports):
 
 def test_it_gets_the_final_model(rules, reports):
     reports = changed(reports, [A], faults=Faults(is_set_aside=True))
-    finished = changed(reports, [B, C, D], progress=Progress(finished=True))
+    finished = changed(reports, [B, C, D], progress=MemberProgress(finished=True))
     assert decide(reports, None, rules).order.hands_over
     assert A in decide(finished, None, rules).active

@@ -14,7 +14,7 @@ from shoal.runtime.elastic.decision import Role, decide
 from shoal.runtime.elastic.lapses import Lapses, lapses_per_s
 from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
-from shoal.runtime.elastic.reports import Compute, Links, MemberReport
+from shoal.runtime.elastic.reports import Compute, MemberLinks, MemberReport
 from shoal.runtime.worker import work
 from shoal.simulation.virtual.faults import Partition
 from shoal.simulation.virtual.simulation import Simulation
@@ -41,7 +41,7 @@ def measured(rules, random, *, noise, speeds=None):
         peer: MemberReport(
             held=held,
             compute=Compute(machine=peer, speed=noisy(1.5 * (speeds or {}).get(peer, 1.0)), micro=4),
-            links=Links(near={other: (noisy(0.02), noisy(UPLINK)) for other in PEERS if other != peer}),
+            links=MemberLinks(near={other: (noisy(0.02), noisy(UPLINK)) for other in PEERS if other != peer}),
         )
         for peer in PEERS
     }
@@ -66,7 +66,7 @@ def test_a_single_low_reading_of_a_link_changes_nothing_but_a_slow_link_does(rul
     first = decide(reports, None, rules)
     for sender, receiver in pairwise(first.active):
         near = {**reports[sender].links.near, receiver: (0.02, factor * UPLINK)}
-        reports[sender] = replace(reports[sender], links=Links(near=near))
+        reports[sender] = replace(reports[sender], links=MemberLinks(near=near))
     assert (decide(reports, first, rules).order.choice == first.order.choice) == stays
 
 

@@ -24,7 +24,7 @@ from shoal.core.world import Peer, World
 from shoal.data import samples_at
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.elastic.meeting import Meeting
+from shoal.runtime.elastic.meeting import EpochMeeting
 from shoal.runtime.elastic.replicas.choice import Choice
 from shoal.runtime.elastic.replicas.tuning import Tuner
 from shoal.runtime.step.trainer import Trainer
@@ -281,15 +281,15 @@ def test_replicas_stay_equal_if_only_one_has_rounded_its_moments(
     make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The joiner fails, and one member notices that before it has learned of the transfer."""
-    decide = Meeting.decision
+    decide = EpochMeeting.decision
 
-    async def interrupted(self: Meeting, *arguments: Any) -> Any:
+    async def interrupted(self: EpochMeeting, *arguments: Any) -> Any:
         decision = await decide(self, *arguments)
         if "p0002" in decision.roles and self._world.me == "p0001":
             await self._world.sleep(100.0)
         return decision
 
-    monkeypatch.setattr(Meeting, "decision", interrupted)
+    monkeypatch.setattr(EpochMeeting, "decision", interrupted)
     faults = Arrive("p0002", 0.6), Crash("p0002", at=3.0)
     played = train(make_job(*RUN, "mixing.codec=int8"), homes(3, FAST), *faults, first=2)
     assert played.outcomes["p0000"].digest == played.outcomes["p0001"].digest

@@ -16,7 +16,7 @@ from shoal.core.world import Payload, Tag, World
 from shoal.errors import Late, PeerError
 from shoal.job import Job
 from shoal.runtime.elastic import meeting
-from shoal.runtime.elastic.meeting import Meeting
+from shoal.runtime.elastic.meeting import EpochMeeting
 from shoal.runtime.loop.run import Run
 from shoal.simulation.virtual.faults import Arrive
 from shoal.simulation.virtual.simulation import Simulation
@@ -42,13 +42,13 @@ def test_a_late_report_is_not_blamed_on_the_leader(
     make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch, blamed: list[str]
 ) -> None:
     delays = {"p0000": 1.0, "p0002": 1000.0}
-    reports = Meeting.reports
+    reports = EpochMeeting.reports
 
-    async def delayed(self: Meeting, *arguments: Any) -> Any:
+    async def delayed(self: EpochMeeting, *arguments: Any) -> Any:
         await self._world.sleep(delays.pop(self._world.me, 0.0))
         return await reports(self, *arguments)
 
-    monkeypatch.setattr(Meeting, "reports", delayed)
+    monkeypatch.setattr(EpochMeeting, "reports", delayed)
     replicas.train(make_job(*replicas.RUN, "run.steps=2", replicas.ALL_REDUCE), 3)
     assert set(blamed) == {"p0002"}
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from shoal.data import Drawn, Leases
 from shoal.runtime.elastic.replicas.member_state import NEW, BucketMove, MemberState, RecoveryPlan, owed, plan_recovery
-from shoal.runtime.elastic.reports import Links
+from shoal.runtime.elastic.reports import MemberLinks
 from shoal.utils.deserialize import rebuilt
 
 SIZES = [100, 100, 100]
@@ -43,7 +43,7 @@ def test_a_joiner_receives_its_buckets_from_several_members() -> None:
     """The fastest link carries the most buckets; the buffers come from the idle member."""
     near = {"a": (0.01, 100.0), "b": (0.01, 200.0), "c": (0.5, 1.0)}
     states = {"a": at(12), "b": at(12), "c": at(12), "n": MemberState(met=(0, 0, 0))}
-    plan = plan_recovery(states, SIZES, {"n": Links(near=near)})
+    plan = plan_recovery(states, SIZES, {"n": MemberLinks(near=near)})
     assert plan.transfers == (
         BucketMove(to="n", block=0, senders={"b": 1.0}, whole=True),
         BucketMove(to="n", block=1, senders={"a": 1.0}, whole=True),

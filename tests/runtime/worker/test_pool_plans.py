@@ -11,7 +11,7 @@ from runtime.worker.networks import bigram
 from runtime.worker.pipelines import BASE
 from shoal.core.world import Link
 from shoal.job import load
-from shoal.runtime.elastic.stages.machines import Machine, assumed, cluster_of
+from shoal.runtime.elastic.stages.machines import PoolMachine, assumed, cluster_of
 from shoal.runtime.elastic.stages.placement import Chooser, Placement
 from shoal.runtime.elastic.stages.pool_plans import planned
 from shoal.runtime.elastic.stages.stage_speeds import with_agreed_speeds
@@ -19,12 +19,12 @@ from shoal.runtime.elastic.stages.stage_speeds import with_agreed_speeds
 pytestmark = pytest.mark.system
 
 
-def machines(*hosts: tuple[str, ...]) -> dict[str, Machine]:
+def machines(*hosts: tuple[str, ...]) -> dict[str, PoolMachine]:
     def links(me: str, own: tuple[str, ...]) -> dict[str, Link]:
         others = (peer for host in hosts for peer in host if peer != me)
         return {peer: Link(1e-4, 1e9) if peer in own else Link(0.02, 1e7) for peer in others}
 
-    return {me: Machine.of(assumed(own), me, links(me, own)) for own in hosts for me in own}
+    return {me: PoolMachine.of(assumed(own), me, links(me, own)) for own in hosts for me in own}
 
 
 @pytest.mark.parametrize(("sequence", "micro"), [(256, 1), (64, 4), (16, 8)])
@@ -46,7 +46,7 @@ def test_a_lost_group_moves_to_one_machine(job_file: Path) -> None:
     assert choice.plan is not None and choice.plan.peers == ("c-0", "c-1")
 
 
-def with_device(machine: Machine, **values: float) -> Machine:
+def with_device(machine: PoolMachine, **values: float) -> PoolMachine:
     return replace(machine, device=replace(machine.device, **values))
 
 

@@ -24,8 +24,8 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.elastic.meeting import Meeting
-from shoal.runtime.elastic.replicas.layout import Replicas
+from shoal.runtime.elastic.meeting import EpochMeeting
+from shoal.runtime.elastic.replicas.layout import ReplicaLayout
 from shoal.runtime.elastic.stages import layout
 from shoal.runtime.step import state_transfer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
@@ -170,7 +170,7 @@ def test_members_that_never_wait_train_on_for_one_round(make_job: MakeJob, tmp_p
 def test_members_train_while_a_joiner_loads_its_model(
     make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    policy = layout.Stages if name == "pool" else Replicas
+    policy = layout.StageLayout if name == "pool" else ReplicaLayout
     prepare = policy.prepare
     loading_s = 1.0
 
@@ -279,9 +279,9 @@ def run_pool_until_one_stops(
     """The worker `stopping` ends without an error while the founder and a joiner make their first plan."""
     cluster = flat(2, latency=1e-3, bandwidth=1e7, flops=5e7, memory_bandwidth=2e8)
     plan = planning.plan(job, replace(cluster, devices=cluster.devices[:1]))
-    decide = Meeting.decision
+    decide = EpochMeeting.decision
 
-    async def decide_or_stop(meeting: Meeting, *arguments: Any) -> Any:
+    async def decide_or_stop(meeting: EpochMeeting, *arguments: Any) -> Any:
         if _owner.get() == stopping:
             raise Stopped
         return await decide(meeting, *arguments)
@@ -294,7 +294,7 @@ def run_pool_until_one_stops(
             return await work(world, job, plan, folder=RunFolder(root / world.me).make(), cluster=cluster)
         return None
 
-    monkeypatch.setattr(Meeting, "decision", decide_or_stop)
+    monkeypatch.setattr(EpochMeeting, "decision", decide_or_stop)
     simulation = Simulation(cluster, faults=(Arrive(SECOND, 0.0),), open=True, threads=1)
     return simulation.run(program, peers=(FIRST,))
 

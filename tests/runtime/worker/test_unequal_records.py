@@ -34,7 +34,7 @@ from shoal.runtime.elastic import monitor, timing
 from shoal.runtime.elastic.replicas import layout
 from shoal.runtime.elastic.replicas.replica_transfer import ReplicaTransfer
 from shoal.runtime.elastic.stages import forecast, placement, pool_plans
-from shoal.runtime.elastic.stages.machines import Machine
+from shoal.runtime.elastic.stages.machines import PoolMachine
 from shoal.runtime.elastic.stages.placement import Chooser, Placement
 from shoal.runtime.elastic.stages.pool_plans import planned
 from shoal.runtime.loop import samples
@@ -448,7 +448,7 @@ def test_measured_speeds_move_the_cut_and_keep_the_order_of_the_members(
     before = planned(job, homes(2))
     first, last = before.routes[0].segments
     cluster = homes(2, **{first.device: 0.55})
-    machines = {peer: Machine.of(cluster, peer, {other: Link(1e-4, 1e9)}) for peer, other in ((A, B), (B, A))}
+    machines = {peer: PoolMachine.of(cluster, peer, {other: Link(1e-4, 1e9)}) for peer, other in ((A, B), (B, A))}
     current = Placement(before, homes(2))
     monkeypatch.setattr(placement, "planned", lambda *_: pytest.fail("a whole new plan may swap the members"))
     after = Chooser(job).choose(machines, current, steps=1000, move_s=0.0, missing=lambda *_: 0.0).plan

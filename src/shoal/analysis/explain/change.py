@@ -23,7 +23,7 @@ from shoal.planners import planning
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
 from shoal.runtime.elastic.stages import placement
-from shoal.runtime.elastic.stages.machines import Machine
+from shoal.runtime.elastic.stages.machines import PoolMachine
 from shoal.runtime.preparation import relocation
 from shoal.runtime.worker import RunFolder
 from shoal.utils import registry, toml
@@ -254,10 +254,10 @@ def replanned(case: Case, job: Job) -> Case:
 def _pooled_plan(job: Job, cluster: Cluster) -> Plan:
     """The plan that the members of a pooled run would choose if they began now and had all weights."""
 
-    def machine(peer: Peer) -> Machine:
+    def machine(peer: Peer) -> PoolMachine:
         links = {to: cluster.link(peer, to) for to in cluster.peers if to != peer}
         measured = {to: MeasuredLink(link.latency_s, link.bandwidth_bytes_per_s) for to, link in links.items()}
-        return Machine(device=cluster.device(peer), host=cluster.host_of(peer), links=measured)
+        return PoolMachine(device=cluster.device(peer), host=cluster.host_of(peer), links=measured)
 
     machines = {peer: machine(peer) for peer in cluster.peers}
     chosen = placement.Chooser(job).choose(machines, None, steps=job.run.steps, move_s=0.0, missing=lambda *_: 0.0)

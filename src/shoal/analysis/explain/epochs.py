@@ -21,7 +21,7 @@ from shoal.core.plan import Plan
 from shoal.core.world import Link, Members, Peer
 from shoal.errors import UserError
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
-from shoal.runtime.elastic.stages.machines import Machine, cluster_of
+from shoal.runtime.elastic.stages.machines import PoolMachine, cluster_of
 from shoal.runtime.elastic.stages.placement import Placement, layers_of
 from shoal.runtime.loop.replanning import remaining
 from shoal.runtime.preparation.prepare import Prepared
@@ -200,10 +200,10 @@ def _measured_cluster(own: Cluster, members: Sequence[Peer], events: Mapping[Pee
     }
     assumed = Link(NETWORK.latency_s, NETWORK.bandwidth_bytes_per_s)
 
-    def machine(peer: Peer) -> Machine:
+    def machine(peer: Peer) -> PoolMachine:
         described = own if peer in own.peers else replace(own, devices=(replace(own.devices[0], name=peer),))
         others = [other for other in members if other not in described.peers]
-        return Machine.of(
+        return PoolMachine.of(
             described, peer, {to: links.get((peer, to)) or links.get((to, peer), assumed) for to in others}
         )
 

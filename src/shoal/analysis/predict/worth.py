@@ -23,10 +23,10 @@ from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.replicas.assignment import Assignment
 from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
-from shoal.runtime.elastic.reports import Compute, Links, MemberReport, Wishes
+from shoal.runtime.elastic.reports import Compute, MemberLinks, MemberReport, Wishes
 from shoal.runtime.elastic.stages import pool_plans
-from shoal.runtime.elastic.stages.machines import Machine
-from shoal.runtime.elastic.stages.messages import Shards
+from shoal.runtime.elastic.stages.machines import PoolMachine
+from shoal.runtime.elastic.stages.messages import StageState
 from shoal.runtime.elastic.stages.rules import StageRules, placement_of
 from shoal.runtime.preparation.arrangement import Arrangement, Arranger, Replica, pooled_job
 from shoal.runtime.preparation.defaults import open_defaults
@@ -222,11 +222,11 @@ def _precision(card: Card) -> str:
 
 
 def _as_pool(prediction: Worth, job: Job, cluster: Cluster) -> Worth:
-    reports: dict[Peer, MemberReport[Shards]] = {}
+    reports: dict[Peer, MemberReport[StageState]] = {}
     for peer in cluster.peers:
-        machine = Machine.of(less_overhead(cluster), peer, {})
+        machine = PoolMachine.of(less_overhead(cluster), peer, {})
         compute = Compute(machine=peer, device=machine.device, host=machine.host)
-        reports[peer] = MemberReport(held=Shards(), compute=compute, links=_links(cluster, peer))
+        reports[peer] = MemberReport(held=StageState(), compute=compute, links=_links(cluster, peer))
     with warnings.catch_warnings(action="ignore", category=Notice):
         decision = decide(reports, None, StageRules(pooled_job(job)))
     if decision.order is None:
@@ -294,6 +294,6 @@ def _compute(peer: Peer, alone: Arrangement) -> Compute:
     )
 
 
-def _links(cluster: Cluster, peer: Peer) -> Links:
+def _links(cluster: Cluster, peer: Peer) -> MemberLinks:
     links = {other: cluster.link(peer, other) for other in cluster.peers if other != peer}
-    return Links(near={other: (link.latency_s, link.bandwidth_bytes_per_s) for other, link in links.items()})
+    return MemberLinks(near={other: (link.latency_s, link.bandwidth_bytes_per_s) for other, link in links.items()})

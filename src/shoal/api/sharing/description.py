@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.api.sharing.rows import Rows, own_randomness
-from shoal.api.sharing.weights import Weights
+from shoal.api.sharing.weights import TrainableWeights
 from shoal.errors import UserError
 from shoal.runtime.scripts.terms import BASE_MODEL, DATA_NUMBERS, Terms
 from shoal.utils.torch_private import BatchNormBase
@@ -39,7 +39,7 @@ NUMBERS_PER_ROW = 32
 NumpyValue = np.ndarray | np.generic
 
 
-def model_terms(model: nn.Module, weights: Weights) -> Terms:
+def model_terms(model: nn.Module, weights: TrainableWeights) -> Terms:
     """Raises `UserError` if the model cannot be shared."""
     _check_model(model, weights)
     terms: dict[str, Any] = {}
@@ -51,7 +51,7 @@ def model_terms(model: nn.Module, weights: Weights) -> Terms:
     return terms
 
 
-def _check_model(model: nn.Module, weights: Weights) -> None:
+def _check_model(model: nn.Module, weights: TrainableWeights) -> None:
     if torch.distributed.is_available() and torch.distributed.is_initialized():
         hint = "start one process for each GPU, and give all but the first the invitation"
         raise UserError("a script under DDP, FSDP or DeepSpeed cannot be shared", hint=hint)

@@ -17,7 +17,7 @@ VISITED = "visited"
 """This file shows that a friend has been in the host's run."""
 
 
-class Home:
+class ScriptFolder:
     """The same script finds the same one again.
 
     Args:

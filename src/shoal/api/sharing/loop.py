@@ -10,9 +10,9 @@ from typing import Any, Self
 import torch
 from torch import nn
 
-from shoal.api.sharing.member import Options
+from shoal.api.sharing.member import ShareOptions
 from shoal.api.sharing.rows import Rows
-from shoal.api.sharing.steps import Steps
+from shoal.api.sharing.steps import SharedSteps
 from shoal.errors import UserError
 
 
@@ -25,7 +25,7 @@ class SharedLoop:
 
     def __init__(
         self,
-        options: Options,
+        options: ShareOptions,
         model: nn.Module,
         optimizer: torch.optim.Optimizer,
         scheduler: Any,
@@ -42,7 +42,7 @@ class SharedLoop:
         self._optimizer = optimizer
         self._scheduler = scheduler
         self._count = steps
-        self._steps: Steps | None = None
+        self._steps: SharedSteps | None = None
         self.step = first
 
     def __enter__(self) -> Self:
@@ -71,7 +71,7 @@ class SharedLoop:
             raise UserError("this run has its data already", hint="call batches() once; it repeats the epochs itself")
         rows = Rows(loader)
         settings = {"the scheduler": self._scheduler and type(self._scheduler).__name__}
-        self._steps = steps = Steps(
+        self._steps = steps = SharedSteps(
             self._options, self._model, self._optimizer, rows, settings, first=self.step, steps=self._count
         )
         own = _epochs(loader, self.step % len(loader))

@@ -19,9 +19,9 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from shoal.api.sessions import OwnSession
-from shoal.api.sharing.home import Home
+from shoal.api.sharing.home import ScriptFolder
 from shoal.api.sharing.notes import say
-from shoal.api.sharing.weights import Weights
+from shoal.api.sharing.weights import TrainableWeights
 from shoal.errors import ShoalError
 from shoal.launcher.spec import Elastic, JobSource, JoinSource, LaunchSpec, ResourceOptions
 from shoal.runtime.scripts import channel, jobs, terms
@@ -37,22 +37,30 @@ RESOURCES = ResourceOptions(workers=1, threads=1, device="cpu")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Options:
+class ShareOptions:
     """The arguments of `shoal.share` that concern the run. Without an `invitation`, the script is its host."""
 
     invitation: str | None
     placement: Elastic
 
 
-class Member:
-    """Starts the launcher. `resumes` and the errors are as for `Home`."""
+class LauncherProcess:
+    """Starts the launcher. `resumes` and the errors are as for `ScriptFolder`."""
 
     def __init__(
-        self, options: Options, weights: Weights, own: terms.Terms, *, steps: int, batch: int, seed: int, resumes: bool
+        self,
+        options: ShareOptions,
+        weights: TrainableWeights,
+        own: terms.Terms,
+        *,
+        steps: int,
+        batch: int,
+        seed: int,
+        resumes: bool,
     ) -> None:
         self.is_host = options.invitation is None
         encoded = terms.encode(own)
-        self.home = Home(options.invitation, encoded, resumes=resumes)
+        self.home = ScriptFolder(options.invitation, encoded, resumes=resumes)
         job_file = self.home.folder / "job.toml"
         runs = self.home.folder / "runs"
         self._scratch = Path(tempfile.mkdtemp(prefix="shoal-script-"))

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from shoal.api.sharing.loop import SharedLoop
-from shoal.api.sharing.member import INVITATION, Options
+from shoal.api.sharing.member import INVITATION, ShareOptions
 from shoal.errors import UserError
 from shoal.launcher.spec import Elastic
 from shoal.transport.peering.invitation import Invitation
@@ -44,7 +44,7 @@ def share(
     text = invitation or os.environ.get(INVITATION) or None
     relays = (relays,) if isinstance(relays, str) else tuple(relays)
     placement = Elastic(name=name) if text else Elastic(name=name, port=port, address=address, relays=relays)
-    options = Options(invitation=text and str(Invitation.find(text)), placement=placement)
+    options = ShareOptions(invitation=text and str(Invitation.find(text)), placement=placement)
     if hasattr(trainer_or_model, "get_batch_samples"):
         from shoal.api.sharing.trainer import share_trainer
 

@@ -14,10 +14,10 @@ import torch
 from torch import nn
 
 from shoal.api.sharing import description
-from shoal.api.sharing.member import Member, Options
+from shoal.api.sharing.member import LauncherProcess, ShareOptions
 from shoal.api.sharing.notes import say
 from shoal.api.sharing.rows import Rows, next_shuffle_seed
-from shoal.api.sharing.weights import Weights
+from shoal.api.sharing.weights import TrainableWeights
 from shoal.errors import ShoalError
 from shoal.mixing.group_rule import is_adaptive_optimizer
 from shoal.runtime.scripts.channel import Answer, Order
@@ -30,7 +30,7 @@ WARM_UP_STEPS = 4
 """An optimizer that has missed the run's beginning has no moments, and reaches its rate after so many steps."""
 
 
-class Steps:
+class SharedSteps:
     """One period of training, from step `first` to `steps`.
 
     Attributes:
@@ -42,9 +42,17 @@ class Steps:
     """
 
     def __init__(
-        self, options: Options, model: nn.Module, optimizer: Any, rows: Rows, settings: Terms, *, first: int, steps: int
+        self,
+        options: ShareOptions,
+        model: nn.Module,
+        optimizer: Any,
+        rows: Rows,
+        settings: Terms,
+        *,
+        first: int,
+        steps: int,
     ) -> None:
-        self._weights = Weights(model)
+        self._weights = TrainableWeights(model)
         self._rows = rows
         self._steps = steps
         own = {
@@ -55,7 +63,7 @@ class Steps:
             **description.data_terms(rows),
             "the number of steps": steps,
         }
-        self.member = Member(
+        self.member = LauncherProcess(
             options, self._weights, own, steps=steps, batch=rows.batch, seed=next_shuffle_seed(), resumes=first > 0
         )
         self.has_company = not self.member.is_host or self.member.home.was_visited

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 from transformers import TrainerCallback
 
-from shoal.api.sharing.member import Options
+from shoal.api.sharing.member import ShareOptions
 from shoal.api.sharing.rows import Rows
-from shoal.api.sharing.steps import Steps
+from shoal.api.sharing.steps import SharedSteps
 from shoal.errors import UserError
 from shoal.runtime.scripts.terms import Terms
 
@@ -37,7 +37,7 @@ class _Placeholder(dict[str, Any]):
     """A micro-batch that is not computed."""
 
 
-def share_trainer(trainer: Any, options: Options) -> None:
+def share_trainer(trainer: Any, options: ShareOptions) -> None:
     """A second call only replaces the options.
 
     Raises:
@@ -71,11 +71,11 @@ def _plain(value: Any) -> Any:
 
 
 class SharingCallback(TrainerCallback):
-    options: Options
+    options: ShareOptions
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._steps: Steps | None = None
+        self._steps: SharedSteps | None = None
         self._rows: Rows | None = None
         self._leased: list[int] | None = None
         self._micro_count = 0
@@ -104,7 +104,7 @@ class SharingCallback(TrainerCallback):
         self._rows = Rows(parts["train_dataloader"], args.gradient_accumulation_steps)
         optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
         settings = self._settings(state.max_steps)
-        self._steps = Steps(
+        self._steps = SharedSteps(
             self.options, trainer.model, optimizer, self._rows, settings, first=state.global_step, steps=state.max_steps
         )
 

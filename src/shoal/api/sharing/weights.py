@@ -11,7 +11,7 @@ PADDING = 64
 """A bucket of a multiple of so many elements has no padding of its own, so the vector fills it."""
 
 
-class Weights:
+class TrainableWeights:
     """The trainable parameters of `model`, by their names."""
 
     def __init__(self, model: nn.Module) -> None:

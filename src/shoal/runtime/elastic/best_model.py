@@ -41,7 +41,7 @@ DISK = Work("best", lane="to_host", slow=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Offer:
+class _BestOffer:
     """What a member has of the best step.
 
     Args:
@@ -105,19 +105,19 @@ class BestModel:
             source = holders[0] if len(holders) == 1 else f"{len(holders)} members"
             text = f"received this step's model, the run's best, from {source}"
             self._tell("note", step, f"the best model could not be saved: {problem}" if problem else text)
-        await all_gather(world, _tag(world, STORED), _Offer(), within=LONG_WAIT_S)  # later deadlines are shorter
+        await all_gather(world, _tag(world, STORED), _BestOffer(), within=LONG_WAIT_S)  # later deadlines are shorter
 
     def _tell(self, kind: Literal["note", "waiting"], step: int, text: str) -> None:
         self._run_options.tell(Report(kind=kind, fields={"step": step, "steps": self._job.run.steps, "text": text}))
 
 
-def _holders(offers: Mapping[Peer, _Offer]) -> list[Peer]:
+def _holders(offers: Mapping[Peer, _BestOffer]) -> list[Peer]:
     """If the step was saved before it was evaluated, no checkpoint records that it is the best."""
     holders = [peer for peer, offer in offers.items() if offer.has_best]
     return holders or [peer for peer, offer in offers.items() if offer.has_step]
 
 
-def _inspect(job: Job, folder: Path, step: int, *, stores: bool) -> tuple[_Offer, dict[str, Source]]:
+def _inspect(job: Job, folder: Path, step: int, *, stores: bool) -> tuple[_BestOffer, dict[str, Source]]:
     """This member's offer, and the weights that it could send."""
     best = checkpoint.best_so_far(folder)
     accepts = stores and best is not None and best.step == step < best.evaluated
@@ -125,8 +125,8 @@ def _inspect(job: Job, folder: Path, step: int, *, stores: bool) -> tuple[_Offer
         stored = checkpoint.find(folder, step)
         if weights := _public_weights(job, stored):
             has_best = _is_same_evaluation(in_meta(stored.meta), best)
-            return _Offer(has_step=True, has_best=has_best, accepts=accepts), weights
-    return _Offer(accepts=accepts), {}
+            return _BestOffer(has_step=True, has_best=has_best, accepts=accepts), weights
+    return _BestOffer(accepts=accepts), {}
 
 
 def _is_same_evaluation(a: Best | None, b: Best | None) -> bool:

@@ -15,7 +15,7 @@ POLL_S = 0.2
 """How often a member that takes no steps looks for a change."""
 
 
-class Clock:
+class RegroupClock:
     """One member's clock, which advances with the steps in its `history`."""
 
     def __init__(self, world: World, history: History) -> None:

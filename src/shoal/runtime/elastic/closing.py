@@ -6,7 +6,7 @@ from __future__ import annotations
 from typing import Any
 
 from shoal.core.world import Peer
-from shoal.runtime.elastic.layout import Member
+from shoal.runtime.elastic.layout import MemberContext
 from shoal.runtime.elastic.reports import Reports, final_holders, servers
 from shoal.runtime.loop.reporting import Report
 
@@ -15,10 +15,10 @@ RECONNECT_DEADLINES = 5
 MAY_HAVE_FINISHED = "the other members do not answer, and may have finished the run; looking for them"
 
 
-class Closing:
+class RunEnding:
     """What the controller of one worker remembers for the end of the run."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: MemberContext) -> None:
         self._member = member
         self._world = member.world
         self._history = member.history

@@ -61,7 +61,7 @@ class Content:
         return unpack(raw.read() if isinstance(raw, Stored) else raw)
 
 
-class Part(NamedTuple):
+class ContentPart(NamedTuple):
     """A range of the bytes of the `item` with this index."""
 
     item: int
@@ -116,11 +116,11 @@ class Download:
         self.items = tuple(items)
         self.done = self.total - sum(part.stop - part.start for part in self.missing())
 
-    def missing(self) -> list[Part]:
+    def missing(self) -> list[ContentPart]:
         """In order. Equal items are needed only once."""
         return [*{self._key(part): part for part in self._parts() if not self.has(part)}.values()]
 
-    def keep(self, part: Part, raw: Tensor) -> None:
+    def keep(self, part: ContentPart, raw: Tensor) -> None:
         """Store the bytes of a missing part. Call it inside a computation.
 
         Raises:
@@ -132,14 +132,14 @@ class Download:
         except OSError as error:
             self.error = error
 
-    def _write(self, part: Part, raw: Tensor) -> None:
+    def _write(self, part: ContentPart, raw: Tensor) -> None:
         keep = self._spool.keep_anyway if self._fits_memory else self._spool.keep
         self._kept[self._key(part)] = keep(Packed(len(raw), partial(iter, (raw,))))
 
-    def has(self, part: Part) -> bool:
+    def has(self, part: ContentPart) -> bool:
         return self._key(part) in self._arrived
 
-    def record(self, part: Part, sender: Peer) -> None:
+    def record(self, part: ContentPart, sender: Peer) -> None:
         """`part` has arrived."""
         if not self.has(part):
             self._arrived[self._key(part)] = sender
@@ -165,13 +165,13 @@ class Download:
                 parts[part.item].append(self._kept[self._key(part)])
         return [_joined(each) for each in parts]
 
-    def _key(self, part: Part) -> tuple[Item, int, int]:
+    def _key(self, part: ContentPart) -> tuple[Item, int, int]:
         return self.items[part.item], part.start, part.stop
 
-    def _parts(self) -> list[Part]:
+    def _parts(self) -> list[ContentPart]:
         nbytes = min(MAX_PART_BYTES, max(self._least_part_bytes, self.total // PARTS // ALIGNMENT * ALIGNMENT))
         return [
-            Part(index, start, min(item.nbytes, start + nbytes))
+            ContentPart(index, start, min(item.nbytes, start + nbytes))
             for index, item in enumerate(self.items)
             for start in range(0, item.nbytes, nbytes)
         ]

@@ -15,17 +15,17 @@ from typing import Generic
 
 from shoal.core.world import Members, Peer
 from shoal.errors import LACKS_MEMBERS, PeerError, PeerLost, UserError
-from shoal.runtime.elastic.clock import Clock
-from shoal.runtime.elastic.closing import Closing
+from shoal.runtime.elastic.clock import RegroupClock
+from shoal.runtime.elastic.closing import RunEnding
 from shoal.runtime.elastic.decision import Decision, OrderT, Role, bypass_reason
 from shoal.runtime.elastic.departure import Departure
 from shoal.runtime.elastic.lapses import Lapses
-from shoal.runtime.elastic.layout import Idle, Layout, Member
-from shoal.runtime.elastic.meeting import Meeting
+from shoal.runtime.elastic.layout import ElasticLayout, Idle, MemberContext
+from shoal.runtime.elastic.meeting import EpochMeeting
 from shoal.runtime.elastic.reports import (
     HeldT,
+    MemberProgress,
     MemberReport,
-    Progress,
     Reports,
     Stock,
     Wishes,
@@ -51,15 +51,15 @@ MEMBERS_WAIT_S = 24 * 3600.0
 class Controller(Membership, Generic[HeldT, OrderT]):
     """One worker's way from each membership epoch to the next."""
 
-    def __init__(self, member: Member, layout: Layout[HeldT, OrderT]) -> None:
+    def __init__(self, member: MemberContext, layout: ElasticLayout[HeldT, OrderT]) -> None:
         self._member = member
         self._layout = layout
         self._world = member.world
         self._history = member.history
         self._run_options = member.run_options
         self._supply = member.supply
-        self._closing = Closing(member)
-        self._clock = Clock(member.world, member.history)
+        self._closing = RunEnding(member)
+        self._clock = RegroupClock(member.world, member.history)
         self._departure = Departure(member, is_sharded=layout.is_sharded)
         self._previous: Decision[OrderT] | None = None
         self._known_epoch = -1
@@ -100,7 +100,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         return None
 
     async def _begin(self, last: Parts | None) -> Epoch | Idle | None:
-        """Report, decide and move. Returns as `Layout.move`."""
+        """Report, decide and move. Returns as `ElasticLayout.move`."""
         world = self._world
         layout = self._layout
         self._stop_supply()
@@ -110,7 +110,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         monitor = self._member.monitor
         monitor.meet()
         stock = Stock() if self._supply is None else await self._supply.report()
-        meeting = Meeting(self._member, layout, last)
+        meeting = EpochMeeting(self._member, layout, last)
         reports = await meeting.reports(await layout.report(last, replace(self._report(), stock=stock)))
         self._learn_from(reports)
         decider = layout.rules.decider(reports)
@@ -170,7 +170,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         history = self._history
         run_options = self._run_options
         history.attendance.add_members(self._world.peers)
-        progress = Progress(
+        progress = MemberProgress(
             known_epoch=self._known_epoch,
             due=self._clock.due_step,
             seen_to=history.reported_step,

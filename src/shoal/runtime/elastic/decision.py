@@ -77,7 +77,7 @@ class Decision(Generic[OrderT]):
         return tuple(peer for peer, role in self.roles.items() if not role.takes_steps)
 
 
-class Rules(ABC, Generic[HeldT, OrderT]):
+class LayoutRules(ABC, Generic[HeldT, OrderT]):
     """The part of a layout that decides. It has no `World`, and its answers depend only on its arguments.
 
     Args:
@@ -113,7 +113,7 @@ class Rules(ABC, Generic[HeldT, OrderT]):
 def decide(
     reports: Reports[HeldT],
     previous: Decision[OrderT] | None,
-    rules: Rules[HeldT, OrderT],
+    rules: LayoutRules[HeldT, OrderT],
     bypassed: Collection[Peer] = (),
 ) -> Decision[OrderT]:
     """The decision for an epoch.

@@ -11,16 +11,16 @@ from contextlib import contextmanager
 
 from shoal.errors import PeerLost
 from shoal.runtime.elastic.clock import POLL_S
-from shoal.runtime.elastic.layout import Member
+from shoal.runtime.elastic.layout import MemberContext
 
 GRACE_SHARE = 1 / 3
 """The share of ``run.stop_grace`` for which a member that is stopped waits for the others to let it go."""
 
 
 class Departure:
-    """One member's way out. `is_sharded` is as in `Layout`."""
+    """One member's way out. `is_sharded` is as in `ElasticLayout`."""
 
-    def __init__(self, member: Member, *, is_sharded: bool) -> None:
+    def __init__(self, member: MemberContext, *, is_sharded: bool) -> None:
         self._member = member
         self._world = member.world
         self._should_stop = member.run_options.should_stop

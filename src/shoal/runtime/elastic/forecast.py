@@ -10,7 +10,7 @@ from shoal.core.world import Peer
 
 
 @dataclass(frozen=True, kw_only=True)
-class Forecast(ABC):
+class EpochForecast(ABC):
     """The predictions for one epoch, as one member needs them.
 
     Args:

@@ -25,7 +25,7 @@ POLL_S = 0.2
 TakePart = Callable[[RunOptions, History], Awaitable[Outcome]]
 
 
-class Keeper:
+class ResultKeeper:
     """One worker after its run.
 
     Args:

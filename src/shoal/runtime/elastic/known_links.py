@@ -8,7 +8,7 @@ from typing import Any
 from shoal.core.world import Peer, World
 from shoal.runtime.elastic.links import LinkMeter, Survey, survey, wanted_links
 from shoal.runtime.elastic.pings import Pings
-from shoal.runtime.elastic.reports import Links, Reports
+from shoal.runtime.elastic.reports import MemberLinks, Reports
 
 CONNECTING_S = 2.0
 POLL_S = 0.02
@@ -63,18 +63,18 @@ class KnownLinks:
         self._distrusted.add(peer)
         self.is_outdated = self.measures
 
-    def latest(self) -> Links:
+    def latest(self) -> MemberLinks:
         """As they are known."""
         near = {peer: (link.latency_s, link.bandwidth_bytes_per_s) for peer, link in self._meter.links().items()}
-        return Links(near=near, distrusted=tuple(sorted(self._distrusted & near.keys())))
+        return MemberLinks(near=near, distrusted=tuple(sorted(self._distrusted & near.keys())))
 
-    def report(self) -> Links:
+    def report(self) -> MemberLinks:
         """`latest`, and which of them this member wants measured."""
         unmeasured = tuple(self._meter.unmeasured()) if self.measures else ()
         known = self.latest()
         if self._world.members.bypassed:
             return known
-        return Links(
+        return MemberLinks(
             near=known.near,
             distrusted=known.distrusted,
             unmeasured=unmeasured,

@@ -17,10 +17,10 @@ from shoal.core.world import Peer, World
 from shoal.errors import PeerError
 from shoal.job import Job
 from shoal.planners.sync import traits_of
-from shoal.runtime.elastic.decision import Decision, OrderT, Rules
-from shoal.runtime.elastic.forecast import Forecast
+from shoal.runtime.elastic.decision import Decision, LayoutRules, OrderT
+from shoal.runtime.elastic.forecast import EpochForecast
 from shoal.runtime.elastic.monitor import Monitor
-from shoal.runtime.elastic.notices import Notice, Notices
+from shoal.runtime.elastic.notices import LeaderNotice, Notices
 from shoal.runtime.elastic.reports import HeldT, MemberReport, Reports
 from shoal.runtime.elastic.shards.supply import Supply
 from shoal.runtime.loop.checkpointing import Saver
@@ -40,7 +40,7 @@ def is_pooled(job: Job) -> bool:
 
 
 @dataclass(slots=True, kw_only=True)
-class Member:
+class MemberContext:
     """What the controller of one worker shares with its layout.
 
     Args:
@@ -87,7 +87,7 @@ class Idle:
     is_over: bool = False
 
 
-class Layout(ABC, Generic[HeldT, OrderT]):
+class ElasticLayout(ABC, Generic[HeldT, OrderT]):
     """One member's training state, and its moves from one epoch to the next.
 
     `last` is the parts of this member's previous epoch, if it keeps them.
@@ -95,7 +95,7 @@ class Layout(ABC, Generic[HeldT, OrderT]):
 
     held_type: type[HeldT]
     order_type: type[OrderT]
-    rules: Rules[HeldT, OrderT]
+    rules: LayoutRules[HeldT, OrderT]
     """Known after `prepare`."""
     is_sharded = False
     """Whether a worker may hold state that no other has, so that it must hand it over before it leaves."""
@@ -104,7 +104,7 @@ class Layout(ABC, Generic[HeldT, OrderT]):
     forwarded: tuple[Kind, ...] = ("step", "eval", "sample")
     """The leader's reports that the members without steps are sent."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: MemberContext) -> None:
         self._member = member
         self._world = member.world
         self._job = member.job
@@ -146,14 +146,14 @@ class Layout(ABC, Generic[HeldT, OrderT]):
         """
 
     @abstractmethod
-    def forecast(self, reports: Reports[HeldT], decision: Decision[OrderT]) -> Forecast | None:
+    def forecast(self, reports: Reports[HeldT], decision: Decision[OrderT]) -> EpochForecast | None:
         """For the epoch that `move` has begun; None if neither speeds nor links could change `decision`."""
 
     def bypassed(self) -> None:
         """An epoch begins that bypasses this member."""
 
     @abstractmethod
-    async def follow(self, last: Parts | None, notice: Notice) -> None:
+    async def follow(self, last: Parts | None, notice: LeaderNotice) -> None:
         """Act on a notice of the members that train."""
 
     def poll(self) -> None:

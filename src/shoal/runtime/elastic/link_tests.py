@@ -27,7 +27,7 @@ class LinkTests:
         self._world = world
         self._pings = pings
         self.near: Mapping[Peer, tuple[float, float]] = {}
-        """This member's `Links.near`."""
+        """This member's `MemberLinks.near`."""
         self.inbound: Mapping[Peer, tuple[float, float]] = {}
         """The same for the links towards it."""
         self.was_slow = False

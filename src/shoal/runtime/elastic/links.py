@@ -22,7 +22,7 @@ from shoal.core.decisions import LONG_WAIT_S
 from shoal.core.world import Link, Payload, Peer, Tag, World
 from shoal.errors import Late, PeerLost
 from shoal.runtime.elastic.pings import Pings
-from shoal.runtime.elastic.reports import Links
+from shoal.runtime.elastic.reports import MemberLinks
 
 BURST = "link-burst"
 ACK = "link-ack"
@@ -79,7 +79,7 @@ class LinkMeter:
             if echo is not None:
                 await echo
 
-    def adopt(self, wanted: Wanted, links: Mapping[Peer, Links], machines: Mapping[Peer, str]) -> Wanted:
+    def adopt(self, wanted: Wanted, links: Mapping[Peer, MemberLinks], machines: Mapping[Peer, str]) -> Wanted:
         """Take the `wanted` links from the members' surveys, which hold for all devices of their `machines`. Returns
         those that are left for `measure`. If training must wait for one between machines, all are."""
         surveyed = _surveyed(links, machines)
@@ -135,9 +135,9 @@ class LinkMeter:
         return Tag(kind, part=(self._world.members.epoch,))
 
 
-def wanted_links(links: Mapping[Peer, Links], machines: Mapping[Peer, str], *, again: bool) -> Wanted:
-    """The links that the members measure: their `Links.unmeasured`, or all of them `again`. A machine's devices are
-    each other's successors, so they need more than `PARTNERS` to reach another machine."""
+def wanted_links(links: Mapping[Peer, MemberLinks], machines: Mapping[Peer, str], *, again: bool) -> Wanted:
+    """The links that the members measure: their `MemberLinks.unmeasured`, or all of them `again`. A machine's devices
+    are each other's successors, so they need more than `PARTNERS` to reach another machine."""
     peers = [*links]
     is_large = len(peers) > SMALL_GROUP and len({*machines.values()}) == len(peers)
     newcomers = {peer for peer, own in links.items() if len(own.unmeasured) == SMALL_GROUP - 1}
@@ -161,7 +161,7 @@ def _rounded(value: float) -> float:
     return float(f"{value:.3g}")
 
 
-def _surveyed(links: Mapping[Peer, Links], machines: Mapping[Peer, str]) -> dict[tuple[str, str], Link]:
+def _surveyed(links: Mapping[Peer, MemberLinks], machines: Mapping[Peer, str]) -> dict[tuple[str, str], Link]:
     """(sending machine, receiving machine) → their link, where a survey can be trusted."""
     are_shared = len({*machines.values()}) > 2
     surveyed: dict[tuple[str, str], Link] = {}

@@ -17,7 +17,7 @@ from shoal.core.decisions import all_gather, as_object, pack_object, unpack_obje
 from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import BadMessage
 from shoal.runtime.elastic.decision import Decision, OrderT, decide
-from shoal.runtime.elastic.layout import Layout, Member
+from shoal.runtime.elastic.layout import ElasticLayout, MemberContext
 from shoal.runtime.elastic.reports import HeldT, MemberReport, Reports, problem_with
 from shoal.runtime.elastic.views import without_bypassed
 from shoal.runtime.step.setup import Parts
@@ -38,14 +38,14 @@ def has_begun(world: World) -> bool:
     return any(message.tag.part[:1] == (world.members.epoch,) for message in world.inbox(REPORT))
 
 
-class Meeting(Generic[HeldT, OrderT]):
+class EpochMeeting(Generic[HeldT, OrderT]):
     """One member's part in the meeting that begins the world's present epoch.
 
     Args:
-        last: as for `Layout`.
+        last: as for `ElasticLayout`.
     """
 
-    def __init__(self, member: Member, layout: Layout[HeldT, OrderT], last: Parts | None) -> None:
+    def __init__(self, member: MemberContext, layout: ElasticLayout[HeldT, OrderT], last: Parts | None) -> None:
         self._links = member.monitor.links
         self._layout = layout
         self._last = last

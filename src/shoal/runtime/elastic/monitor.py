@@ -1,11 +1,11 @@
 """The one judge of whether a new membership epoch would pay, for every layout.
 
-Shares, cuts and codecs are fixed for an epoch. The monitor compares what it sees with the epoch's `Forecast`:
+Shares, cuts and codecs are fixed for an epoch. The monitor compares what it sees with the epoch's `EpochForecast`:
 
 * **Speeds.** It asks for an epoch at once if a step takes several times too long, and otherwise when the rest of the
   run repays it. A member without samples computes a few now and then, to notice that it has become faster.
 * **Links.** They are measured again if they delay step after step. No wait shows that a link has become faster, so a
-  run that would gain from that tests it now and then. `Stalls` ends waits that cannot be afforded.
+  run that would gain from that tests it now and then. `StallWatch` ends waits that cannot be afforded.
 
 A large group always has some member that pauses for a few seconds, and recovering from its failure would take longer.
 Where the steps go on without that member, neither the monitor nor the world reacts to a *hiccup*.
@@ -22,13 +22,13 @@ from typing import Any
 
 from shoal.core.world import Peer, Task, World
 from shoal.runtime.elastic.decision import Decision, Role
-from shoal.runtime.elastic.forecast import Forecast
+from shoal.runtime.elastic.forecast import EpochForecast
 from shoal.runtime.elastic.known_links import KnownLinks
 from shoal.runtime.elastic.link_tests import MAX_PING_BYTES, LinkTests
 from shoal.runtime.elastic.links import SMALL_GROUP
 from shoal.runtime.elastic.reports import Reports
-from shoal.runtime.elastic.speed import SUDDEN, Speed
-from shoal.runtime.elastic.stalls import LONGEST_STALL_S, STALL_S, Limits, Stalls
+from shoal.runtime.elastic.speed import SUDDEN, SpeedMeter
+from shoal.runtime.elastic.stalls import LONGEST_STALL_S, STALL_S, StallLimits, StallWatch
 
 PATIENCE = 50
 """An epoch lasts this many times as long as agreeing on it or measuring its links takes, unless something is sudden."""
@@ -44,7 +44,7 @@ SHORTEST_MEASUREMENT_S = 1.0
 SPEED_GAIN = 1.1
 """The least speed-up for which new speeds justify an epoch."""
 PAYBACK = 1.5
-"""The remaining steps must save this multiple of `Forecast.move_s`."""
+"""The remaining steps must save this multiple of `EpochForecast.move_s`."""
 PROBE_EVERY = 20
 PROBE_STEPS = 1.5
 """A spare spends 1 / `PROBE_EVERY` of its time on probes, each about `PROBE_STEPS` steps long."""
@@ -83,14 +83,14 @@ class Monitor:
         self._world = world
         self._steps = steps
         self.links = links
-        self.speed = Speed()
+        self.speed = SpeedMeter()
         self._tests = LinkTests(world, links.pings)
-        self._stalls = Stalls(world, links, self._tests)
+        self._stalls = StallWatch(world, links, self._tests)
         self._task: Task[None] | None = None
         """Waits for a link to recover, or tests whether it has."""
         self._decision: Decision[Any] | None = None
         self._outline: object = None
-        self._forecast: Forecast | None = None
+        self._forecast: EpochForecast | None = None
         """That of the last epoch in which this member had a role."""
         self._is_judging = False
         self._hiccup_s = 0.0
@@ -147,7 +147,7 @@ class Monitor:
         self._tests.inbound = {peer: report.links.near[me] for peer, report in reports.items() if peer != me}
         self.meet()
 
-    def begin(self, forecast: Forecast | None, outline: object) -> None:
+    def begin(self, forecast: EpochForecast | None, outline: object) -> None:
         """The decision has been carried out.
 
         Args:
@@ -226,12 +226,12 @@ class Monitor:
         self._tests.was_slow = False
 
     @property
-    def _judged(self) -> Forecast | None:
+    def _judged(self) -> EpochForecast | None:
         """The forecast, unless the epoch is about to end."""
         return self._forecast if self._is_judging else None
 
     @property
-    def _compared(self) -> Forecast | None:
+    def _compared(self) -> EpochForecast | None:
         """The same, if this member's own timings count."""
         forecast = self._judged
         return forecast if forecast is not None and forecast.is_compared else None
@@ -299,7 +299,7 @@ class Monitor:
 
     # ---------------------------------------------------------------------------------------------------------- links
 
-    def _judge_links(self, forecast: Forecast, waiting_s: float) -> None:
+    def _judge_links(self, forecast: EpochForecast, waiting_s: float) -> None:
         now = self._world.now()
         links = self.links
         waited_too_long = waiting_s > (1 + OVERDUE_SHARE) * forecast.step_s - forecast.compute_s
@@ -338,7 +338,7 @@ class Monitor:
         self.links.is_outdated = True
         self.renew(reason)
 
-    def _limits_in_steps(self, forecast: Forecast) -> Limits:
+    def _limits_in_steps(self, forecast: EpochForecast) -> StallLimits:
         assert self._decision is not None
         me = self._world.me
         active = self._decision.active
@@ -353,7 +353,7 @@ class Monitor:
                 echoes[peer] = self._tests.echo_s(peer) + self._link_caution * affordable_s
         usual_s = max(forecast.step_s, min(self._durations, default=0.0))
         successors = sorted((peer for peer in active if peer != me), key=lambda peer: (peer < me, peer))
-        return Limits(
+        return StallLimits(
             overdue_s=(1 + OVERDUE_SHARE) * usual_s + OVERDUE_S,
             workers=self._workers,
             bursts=tuple(successors[:MOST_BURSTS] if forecast.flows > 1 else successors),
@@ -366,24 +366,24 @@ class Monitor:
             settling_s=self._agreement_s,
         )
 
-    def _limits_between_epochs(self) -> Limits:
+    def _limits_between_epochs(self) -> StallLimits:
         """Only members without steps are bypassed: others may be waiting for their state, or have the only copy."""
         members = self._world.members
         if self._decision is None or not self._follows_links or self._done >= self._steps:
-            return Limits(overdue_s=STALL_S, workers=())
+            return StallLimits(overdue_s=STALL_S, workers=())
         followers = self._decision.followers
         others = [peer for peer in members.peers if peer not in (*self._decision.active, *members.bypassed)]
         stall_s = max(STALL_S, self._hiccup_s)
         echoes = {
             peer: self._follower_deadline_s(peer, stall_s if peer in followers else LONGEST_STALL_S) for peer in others
         }
-        return Limits(overdue_s=STALL_S, workers=self._workers, echoes=echoes)
+        return StallLimits(overdue_s=STALL_S, workers=self._workers, echoes=echoes)
 
     def _follower_deadline_s(self, peer: Peer, stall_s: float) -> float:
         """Its echo may follow a piece of a transfer."""
         return self._tests.seconds(peer, MAX_PING_BYTES) + self._link_caution * stall_s
 
-    def _affordable_s(self, forecast: Forecast) -> float:
+    def _affordable_s(self, forecast: EpochForecast) -> float:
         """For how long the run can afford to wait for a stalled link."""
         if not forecast.lag:
             return LONGEST_STALL_S

@@ -22,7 +22,7 @@ SHOWN: tuple[Kind, ...] = ("step", "eval", "sample", "serving")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Notice:
+class LeaderNotice:
     """A `report` to show, a checkpoint to `save`, the `best` step to share, or that the epoch has ended after `step`
     at `clock`, perhaps because the run is `over`."""
 
@@ -80,7 +80,7 @@ class Notices:
         for task in self._sends:
             await task
 
-    async def next(self, poll: Callable[[], None]) -> Notice:
+    async def next(self, poll: Callable[[], None]) -> LeaderNotice:
         """`poll` is called about every `POLL_S`."""
         notice = await self._receive(poll)
         try:
@@ -90,7 +90,7 @@ class Notices:
             report = Report.unchecked(kind, notice["fields"]) if kind in SHOWN else None
         except (LookupError, TypeError, ValueError) as error:
             raise BadMessage(self._leader, 0, f"{NOTICE}: not readable") from error
-        return Notice(report=report, save=save, best=best, step=step, clock=end, over=bool(notice.get("over")))
+        return LeaderNotice(report=report, save=save, best=best, step=step, clock=end, over=bool(notice.get("over")))
 
     async def _receive(self, poll: Callable[[], None]) -> dict[str, Any]:
         """The leader's next notice. Reports may be hours apart; the roster detects a leader that has failed."""

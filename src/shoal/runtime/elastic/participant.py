@@ -17,7 +17,7 @@ from shoal.data.shards.corpus import BlockWindows
 from shoal.mixing import Mixing
 from shoal.mixing.capabilities import Lagging
 from shoal.runtime.elastic.reports import Compute
-from shoal.runtime.elastic.speed import Speed
+from shoal.runtime.elastic.speed import SpeedMeter
 from shoal.runtime.elastic.timing import Probes
 from shoal.runtime.step.handshake import align_members, brief
 from shoal.runtime.step.setup import Executor, Parts, hello
@@ -49,15 +49,15 @@ class Participant(Protocol):
 
     def take_buffers(self, state: State) -> None: ...
 
-    async def measure(self, speed: Speed, *, waiting: int) -> None:
+    async def measure(self, speed: SpeedMeter, *, waiting: int) -> None:
         """Time passes for whatever `speed` lacks, the more briefly the more other members are `waiting`."""
         ...
 
-    async def measure_again(self, speed: Speed) -> float:
+    async def measure_again(self, speed: SpeedMeter) -> float:
         """Replace the timings of `speed` by that of one short pass. Returns its seconds."""
         ...
 
-    def compute(self, speed: Speed) -> Compute:
+    def compute(self, speed: SpeedMeter) -> Compute:
         """What it reports of its passes."""
         ...
 
@@ -121,14 +121,14 @@ class TrainerParticipant:
         assert self.parts.loaded is not None
         bucket_state.take_buffers(self.parts.loaded.model, state)
 
-    async def measure(self, speed: Speed, *, waiting: int) -> None:
+    async def measure(self, speed: SpeedMeter, *, waiting: int) -> None:
         probes = Probes(self.parts.trainer, speed)
         await (probes.measure_briefly(1 + waiting) if waiting else probes.measure_alone())
 
-    async def measure_again(self, speed: Speed) -> float:
+    async def measure_again(self, speed: SpeedMeter) -> float:
         return await Probes(self.parts.trainer, speed).measure_again()
 
-    def compute(self, speed: Speed) -> Compute:
+    def compute(self, speed: SpeedMeter) -> Compute:
         pipeline = self.parts.trainer.pipeline
         return Compute(
             speed=speed.samples_per_s, is_rough=pipeline.generates, pass_cost=speed.pass_cost, micro=pipeline.micro

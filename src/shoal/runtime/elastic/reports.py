@@ -47,7 +47,7 @@ class Compute:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Links:
+class MemberLinks:
     """A member's links to the others.
 
     Args:
@@ -66,7 +66,7 @@ class Links:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Progress:
+class MemberProgress:
     """How far a member has come.
 
     Args:
@@ -170,8 +170,8 @@ class MemberReport(Generic[HeldT]):
 
     held: HeldT
     compute: Compute = Compute()
-    links: Links = Links()
-    progress: Progress = field(default_factory=Progress)
+    links: MemberLinks = MemberLinks()
+    progress: MemberProgress = field(default_factory=MemberProgress)
     wishes: Wishes = Wishes()
     faults: Faults = Faults()
     stock: Stock = Stock()

@@ -26,7 +26,7 @@ class _Record(NamedTuple):
     passes: int
 
 
-class Speed:
+class SpeedMeter:
     """One member's timings, over all its epochs."""
 
     def __init__(self) -> None:

@@ -26,7 +26,7 @@ LONGEST_STALL_S = 30.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Limits:
+class StallLimits:
     """What a member tests if it has waited for `overdue_s`.
 
     Args:
@@ -51,7 +51,7 @@ class Limits:
     settling_s: float = 0.0
 
 
-class Stalls:
+class StallWatch:
     """One member's watch for stalled links."""
 
     def __init__(self, world: World, links: KnownLinks, tests: LinkTests) -> None:
@@ -62,7 +62,7 @@ class Stalls:
         self.progress_at = 0.0
         """When the wait in progress began."""
 
-    def watch(self, limits: Callable[[], Limits]) -> None:
+    def watch(self, limits: Callable[[], StallLimits]) -> None:
         """From now on, and instead of any earlier watch."""
         self.stop()
         self.progress_at = self._world.now()
@@ -77,7 +77,7 @@ class Stalls:
             task.cancel()
         self._tasks.clear()
 
-    async def _watch_reserves(self, limits: Callable[[], Limits]) -> None:
+    async def _watch_reserves(self, limits: Callable[[], StallLimits]) -> None:
         """A bypass aborts the step in progress, so it waits until the next has just begun."""
         world = self._world
         while True:
@@ -92,7 +92,7 @@ class Stalls:
             if silent and world.bypass(silent, current.workers):
                 self._note(silent[0])
 
-    async def _watch(self, limits: Callable[[], Limits]) -> None:
+    async def _watch(self, limits: Callable[[], StallLimits]) -> None:
         world = self._world
         while True:
             began = self.progress_at
@@ -106,7 +106,7 @@ class Stalls:
                 while self.progress_at == began and world.now() < until:
                     await world.sleep(overdue_s)
 
-    async def _test(self, limits: Limits) -> None:
+    async def _test(self, limits: StallLimits) -> None:
         """If a link has stalled, end the attempt of all members: by a bypass, or by `PeerLost` of this member."""
         world = self._world
         echoes = world.spawn(self._unresponsive(limits), PING)
@@ -122,7 +122,7 @@ class Stalls:
             self._note(stalled)
             raise PeerLost(world.me, 0, f"has a stalled link to {stalled}")
 
-    async def _unresponsive(self, limits: Limits) -> list[Peer]:
+    async def _unresponsive(self, limits: StallLimits) -> list[Peer]:
         """The members that do not answer, if no bypass of them has ended the attempt."""
         world = self._world
         unresponsive = self._links.pings.unresponsive

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 
 from shoal.cluster.pass_cost import PassCost, Timing
 from shoal.runtime.elastic.monitor import Monitor
-from shoal.runtime.elastic.speed import Speed
+from shoal.runtime.elastic.speed import SpeedMeter
 from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.step.trainer import StepHook, Trainer
 
@@ -65,7 +65,7 @@ class StepBoundaries(StepHook):
 class Probes:
     """Measures the `speed` of a trainer that holds the whole model, between its steps."""
 
-    def __init__(self, trainer: Trainer, speed: Speed) -> None:
+    def __init__(self, trainer: Trainer, speed: SpeedMeter) -> None:
         self._trainer = trainer
         self._pipeline = trainer.pipeline
         self._speed = speed

@@ -25,10 +25,10 @@ from shoal.core.state.transfer import State
 from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import BadMessage
 from shoal.models.weight_files import Stored
-from shoal.runtime.elastic.contents import Content, Download, Item, Part
+from shoal.runtime.elastic.contents import Content, ContentPart, Download, Item
 from shoal.runtime.elastic.deflation import deflated, inflated
-from shoal.runtime.elastic.reports import UNMEASURED_LINK, Links
-from shoal.runtime.step.state_transfer import Move, Progress, no_install, no_source, receipts_of, transfer
+from shoal.runtime.elastic.reports import UNMEASURED_LINK, MemberLinks
+from shoal.runtime.step.state_transfer import Move, TransferProgress, no_install, no_source, receipts_of, transfer
 
 T = TypeVar("T")
 REQUEST_S = 2.0
@@ -58,7 +58,7 @@ class _Request:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _PartMove(Move):
-    part: Part
+    part: ContentPart
 
 
 def kinds_of(kind: str) -> tuple[str, ...]:
@@ -75,7 +75,7 @@ def _requests(tag: Tag) -> Tag:
     return replace(tag, kind=f"{tag.kind}-request")
 
 
-def quickest(holders: Sequence[Peer], receiver: Peer, links: Mapping[Peer, Links]) -> list[Peer]:
+def quickest(holders: Sequence[Peer], receiver: Peer, links: Mapping[Peer, MemberLinks]) -> list[Peer]:
     """Those of `holders` from which `receiver` should fetch, the best first."""
     trusted = [peer for peer in holders if peer not in links[receiver].distrusted] or holders
     bandwidths = {peer: links[peer].near.get(receiver, UNMEASURED_LINK)[1] for peer in trusted}
@@ -91,7 +91,7 @@ async def serve(
     tag: Tag,
     compress: bool = False,
     rate: Callable[[], float] = lambda: math.inf,
-    on_progress: Callable[[Progress], None] = lambda progress: None,
+    on_progress: Callable[[TransferProgress], None] = lambda progress: None,
 ) -> None:
     """Answer the `fetch` of `receiver`, until it needs nothing more from this member.
 
@@ -111,13 +111,13 @@ async def serve(
         raw = item.elements(start, stop) if isinstance(item, Stored) else item[start:stop]
         return pack({DEFLATED: deflated(raw)} if compress else {RAW: raw})
 
-    def follow(request: _Request, progress: Progress) -> None:
+    def follow(request: _Request, progress: TransferProgress) -> None:
         done = request.done + sum(stop - start for _, start, stop in request.parts[: progress.done])
         on_progress(replace(progress, nbytes=min(done, request.total), total=request.total))
 
     await world.send(receiver, _offers(tag), pack_object(world, as_object(_Offer(content.items))))
     while (request := await _receive(world, receiver, _requests(tag), _Request)).parts:
-        parts = [Part(*part) for part in request.parts]
+        parts = [ContentPart(*part) for part in request.parts]
         if not all(_is_within(part, content.items) for part in parts):
             raise BadMessage(receiver, tag.step, f"{_requests(tag).kind}: not a part of the content")
         moves = _moves(parts, world.me, receiver)
@@ -133,7 +133,7 @@ async def fetch(
     holders: Sequence[Peer],
     *,
     tag: Tag,
-    on_progress: Callable[[Progress], None] = lambda progress: None,
+    on_progress: Callable[[TransferProgress], None] = lambda progress: None,
 ) -> None:
     """Complete `download` from `holders`, each of which calls `serve`.
 
@@ -167,7 +167,13 @@ class _Fetch:
     """Divides the missing parts of a download among its holders as they become free."""
 
     def __init__(
-        self, world: World, download: Download, tag: Tag, on_progress: Callable[[Progress], None], *, is_shared: bool
+        self,
+        world: World,
+        download: Download,
+        tag: Tag,
+        on_progress: Callable[[TransferProgress], None],
+        *,
+        is_shared: bool,
     ) -> None:
         self._world = world
         self._download = download
@@ -193,16 +199,16 @@ class _Fetch:
                 on_progress=self._show,
                 on_installed=lambda move: self._download.record(move.part, holder),
             )
-            self._show(Progress(receiver=world.me, done=0, moves=0, nbytes=0))
+            self._show(TransferProgress(receiver=world.me, done=0, moves=0, nbytes=0))
             fitting = len(parts) * REQUEST_S / max(world.now() - began, REQUEST_S / 4)
             count = max(1, min(int(fitting), len(self._unclaimed) // 2))
         await self._request(holder, ())
 
-    def _claim(self, count: int, offered: Sequence[Item]) -> list[Part]:
+    def _claim(self, count: int, offered: Sequence[Item]) -> list[ContentPart]:
         """Up to `count` parts of the `offered` items, which no other holder is then asked for."""
         items = self._download.items
-        claimed: list[Part] = []
-        passed: list[Part] = []
+        claimed: list[ContentPart] = []
+        passed: list[ContentPart] = []
         while self._unclaimed and len(claimed) < count:
             part = self._unclaimed.popleft()
             is_offered = part.item < len(offered) and offered[part.item] == items[part.item]
@@ -210,7 +216,7 @@ class _Fetch:
         self._unclaimed.extendleft(reversed(passed))
         return claimed
 
-    async def _request(self, holder: Peer, parts: Sequence[Part]) -> None:
+    async def _request(self, holder: Peer, parts: Sequence[ContentPart]) -> None:
         request = _Request(parts=tuple(parts), done=self._download.done, total=self._total)
         await self._world.send(holder, _requests(self._tag), pack_object(self._world, as_object(request)))
 
@@ -225,15 +231,15 @@ class _Fetch:
             self._download.keep(move.part, raw)
             self._download.record(move.part, sender)  # at once, since the epoch may end before `on_installed`
 
-    def _show(self, progress: Progress) -> None:
+    def _show(self, progress: TransferProgress) -> None:
         self._on_progress(replace(progress, nbytes=min(self._download.done, self._total), total=self._total))
 
 
-def _moves(parts: Sequence[Part], sender: Peer, receiver: Peer) -> list[_PartMove]:
+def _moves(parts: Sequence[ContentPart], sender: Peer, receiver: Peer) -> list[_PartMove]:
     return [_PartMove(to=receiver, senders={sender: 1.0}, nbytes=part.stop - part.start, part=part) for part in parts]
 
 
-def _is_within(part: Part, items: Sequence[Item]) -> bool:
+def _is_within(part: ContentPart, items: Sequence[Item]) -> bool:
     return 0 <= part.item < len(items) and 0 <= part.start < part.stop <= items[part.item].nbytes
 
 

@@ -19,8 +19,8 @@ from shoal.core.state.transfer import State
 from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import UserError
 from shoal.runtime.elastic.participant import Participant
-from shoal.runtime.elastic.replicas.layout import Replicas
-from shoal.runtime.elastic.replicas.recovery import Moves
+from shoal.runtime.elastic.replicas.layout import ReplicaLayout
+from shoal.runtime.elastic.replicas.recovery import Transition
 from shoal.runtime.experts.expert_trainer import expert_trainer
 from shoal.runtime.experts.local_experts import ExpertMove, LocalExperts
 from shoal.runtime.experts.placement import ExpertPlacement, Inventory, Name, homes
@@ -31,14 +31,14 @@ LODGING = "expert-lodging"
 MOVES = "expert-moves"
 
 
-class ExpertReplicas(Replicas):
-    """`Replicas` that also move experts between members."""
+class ExpertReplicas(ReplicaLayout):
+    """`ReplicaLayout` that also move experts between members."""
 
     tunes = False  # remote experts do not answer a member that measures its speed before it has joined
     _has_valid_experts = False
     """Whether the local experts are valid for this run, unlike those that a joiner has just initialised."""
 
-    async def _take_state(self, world: World, participant: Participant, moves: Moves) -> None:
+    async def _take_state(self, world: World, participant: Participant, moves: Transition) -> None:
         experts = self._member.plan.experts
         folder = self._run_options.folder
         assert experts is not None
@@ -70,7 +70,7 @@ class ExpertReplicas(Replicas):
         homes = {spec: (self._experts.home(name),) for spec in plan.blocks if (name := plan.expert_of(spec))}
         return replace(plan, blocks=tuple(replace(spec, owners=homes.get(spec, spec.owners)) for spec in plan.blocks))
 
-    async def _first_step(self, participant: Participant, moves: Moves) -> int:
+    async def _first_step(self, participant: Participant, moves: Transition) -> int:
         expert_trainer(participant.parts).serve()
         return await super()._first_step(participant, moves)
 

@@ -64,7 +64,7 @@ M = TypeVar("M", bound=Move)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Progress:
+class TransferProgress:
     """How far `receiver` has come with `moves` moves: it has installed `done`, and received `nbytes` of `total`.
 
     The total is 0 if it is not known.
@@ -88,7 +88,7 @@ async def transfer(
     priority: int = 0,
     rate: Callable[[], float] = lambda: math.inf,
     lane: Lane = "update",
-    on_progress: Callable[[Progress], None] = lambda progress: None,
+    on_progress: Callable[[TransferProgress], None] = lambda progress: None,
     on_installed: Callable[[M], None] = lambda move: None,
 ) -> None:
     """Carry out `moves`. Returns when the receivers that this peer serves or watches have installed everything.
@@ -152,14 +152,15 @@ def no_install(move: Move, states: Mapping[Peer, State]) -> None:
 class _Channel:
     """The messages of one transfer. Their numbers travel in `Payload.codec`, which timing mode delivers too.
 
-    A piece says how many bytes of its state follow. A receipt has a `Progress`, and the bytes taken from its addressee.
+    A piece says how many bytes of its state follow. A receipt has a `TransferProgress`, and the bytes taken from its
+    addressee.
     """
 
     world: World
     tag: Tag
     priority: int
     rate: Callable[[], float]
-    on_progress: Callable[[Progress], None]
+    on_progress: Callable[[TransferProgress], None]
 
     @property
     def receipts(self) -> Tag:
@@ -196,7 +197,9 @@ class _Sender(Generic[M]):
             self._finished = done == moves
             self._receipt.set()
             if not self._finished:
-                self._channel.on_progress(Progress(receiver=self._receiver, done=done, moves=moves, nbytes=nbytes))
+                self._channel.on_progress(
+                    TransferProgress(receiver=self._receiver, done=done, moves=moves, nbytes=nbytes)
+                )
 
     async def _send_all(self, moves: Sequence[M]) -> None:
         world = self._world
@@ -313,7 +316,7 @@ class _Receiver(Generic[M]):
             receipt = Payload((), 0, f"{self._done} {len(self._moves)} {nbytes} {self._taken[peer]}")
             world.spawn(world.send(peer, tag, receipt), tag.kind)
         if not finished:
-            progress = Progress(receiver=world.me, done=self._done, moves=len(self._moves), nbytes=nbytes)
+            progress = TransferProgress(receiver=world.me, done=self._done, moves=len(self._moves), nbytes=nbytes)
             self._channel.on_progress(progress)
 
 
@@ -343,7 +346,7 @@ class ProgressText:
         self._due = world.now() + FIRST_REPORT_S
         self._meters = defaultdict[Peer, RateMeter](RateMeter)
 
-    def __call__(self, progress: Progress) -> None:
+    def __call__(self, progress: TransferProgress) -> None:
         now = self._world.now()
         amount = f"part {progress.done + 1} of {progress.moves}, {size(progress.nbytes)} so far"
         if progress.total:

@@ -22,16 +22,16 @@ from shoal.mixing import traits_of
 from shoal.mixing.federated import Federated
 from shoal.planners.sync import has_common_count
 from shoal.runtime.elastic.controller import Controller
-from shoal.runtime.elastic.keeping import Keeper
+from shoal.runtime.elastic.keeping import ResultKeeper
 from shoal.runtime.elastic.known_links import KnownLinks
-from shoal.runtime.elastic.layout import Member, is_pooled
+from shoal.runtime.elastic.layout import MemberContext, is_pooled
 from shoal.runtime.elastic.monitor import Monitor
 from shoal.runtime.elastic.notices import Notices
 from shoal.runtime.elastic.rebalancing import Rebalancing, rebalances
-from shoal.runtime.elastic.replicas.layout import Replicas
+from shoal.runtime.elastic.replicas.layout import ReplicaLayout
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
 from shoal.runtime.elastic.shards.supply import Supply
-from shoal.runtime.elastic.stages.layout import Stages
+from shoal.runtime.elastic.stages.layout import StageLayout
 from shoal.runtime.elastic.timing import StepBoundaries
 from shoal.runtime.experts.expert_replicas import ExpertReplicas
 from shoal.runtime.experts.expert_trainer import ExpertExecutor
@@ -155,7 +155,7 @@ async def work(
     )
     take_part = partial(_take_part, world, job, plan)
     outcome = await take_part(run_options, history)
-    return await Keeper(world, job, run_options, take_part, history).keep(outcome)
+    return await ResultKeeper(world, job, run_options, take_part, history).keep(outcome)
 
 
 async def _take_part(world: World, job: Job, plan: Plan, run_options: RunOptions, history: History) -> Outcome:
@@ -195,7 +195,7 @@ async def _run(
     membership: Membership = Fixed(world, job, plan, run_options, history)
     if world.open:
         shards = run_options.shards
-        member = Member(
+        member = MemberContext(
             world=world,
             job=job,
             plan=plan,
@@ -205,8 +205,8 @@ async def _run(
             notices=Notices(world),
             supply=None if shards is None else Supply(world, job, run_options, shards, monitor),
         )
-        replicas = Replicas if plan.experts is None else ExpertReplicas
-        layout = Stages(member) if is_pooled(job) else replicas(member)
+        replicas = ReplicaLayout if plan.experts is None else ExpertReplicas
+        layout = StageLayout(member) if is_pooled(job) else replicas(member)
         membership = Controller[Any, Any](member, layout)
     open_budget = cache(partial(Budget, ledger=run_options.ledger))
     hooks = partial(_loop_hooks, open_budget=open_budget)

@@ -14,7 +14,7 @@ from shoal.runtime.elastic.replicas.admission import Admission, States, admit, h
 from shoal.runtime.elastic.replicas.choice import Choice, Holders
 from shoal.runtime.elastic.replicas.member_state import NEW, RecoveryPlan, heads_of, plan_recovery
 from shoal.runtime.elastic.replicas.tuning import FREE_S, Tuner
-from shoal.runtime.elastic.reports import Links
+from shoal.runtime.elastic.reports import MemberLinks
 
 MERGE_STEPS = 3
 """Lineages that have diverged are merged if that takes no longer than these steps. Otherwise one of them goes on."""
@@ -131,7 +131,7 @@ def assign(reports: States, tuner: Tuner, *, steps: int, host: Peer) -> Assignme
 
 
 def recovery_of(
-    assignment: Assignment, continuing: States, sizes: Sequence[int], links: Mapping[Peer, Links]
+    assignment: Assignment, continuing: States, sizes: Sequence[int], links: Mapping[Peer, MemberLinks]
 ) -> RecoveryPlan:
     """The moves and the remaining samples that follow from `assignment`. See `plan_recovery`."""
     stays_local = assignment.version is not None or bool(assignment.get_weights)

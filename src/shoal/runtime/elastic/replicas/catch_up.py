@@ -21,9 +21,9 @@ from shoal.runtime.elastic.replicas.agreed_weights import undoable_rounds
 from shoal.runtime.elastic.replicas.assignment import CATCH_UP_SHARE, Assignment
 from shoal.runtime.elastic.replicas.bases import MOST_PERIODS, Base, Bases, SetBack, repair_steps
 from shoal.runtime.elastic.replicas.member_state import MemberState
-from shoal.runtime.elastic.reports import Links
+from shoal.runtime.elastic.reports import MemberLinks
 from shoal.runtime.elastic.transfers import fetch, quickest, serve
-from shoal.runtime.step.state_transfer import Progress
+from shoal.runtime.step.state_transfer import TransferProgress
 
 SNAPSHOT = "snapshot"
 
@@ -90,7 +90,7 @@ class CatchUp:
         return self._bases[admission.base] if admission.base else None
 
     async def begin(
-        self, participant: Participant, assignment: Assignment, links: Mapping[Peer, Links], step: int
+        self, participant: Participant, assignment: Assignment, links: Mapping[Peer, MemberLinks], step: int
     ) -> None:
         """This member has its state for an epoch that begins at `step`. It sends the snapshot until `stop`, in
         the part of its uplink that deltas leave free."""
@@ -142,7 +142,7 @@ class CatchUp:
         participant: Participant,
         admission: Admission,
         senders: Sequence[Peer],
-        on_progress: Callable[[Progress], None],
+        on_progress: Callable[[TransferProgress], None],
     ) -> None:
         """Receive the snapshot in the background, until `stop`, and then ask for a new epoch."""
         name = admission.snapshot or self._new_name
@@ -153,7 +153,11 @@ class CatchUp:
         self._tasks.append(self._world.spawn(receiving, SNAPSHOT))
 
     async def _receive(
-        self, participant: Participant, step: int, senders: Sequence[Peer], on_progress: Callable[[Progress], None]
+        self,
+        participant: Participant,
+        step: int,
+        senders: Sequence[Peer],
+        on_progress: Callable[[TransferProgress], None],
     ) -> None:
         world = self._world
         await fetch(world, self._download, senders, tag=self._tag, on_progress=on_progress)

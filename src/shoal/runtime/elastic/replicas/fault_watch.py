@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from shoal.core.world import Peer, Work
 from shoal.mixing.agreed import AGREED
 from shoal.mixing.capabilities import Rounds, rounds_of
-from shoal.runtime.elastic.layout import Member
+from shoal.runtime.elastic.layout import MemberContext
 from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.faulty import faulty_members
 from shoal.runtime.elastic.replicas.member_state import MemberState
@@ -18,7 +18,7 @@ from shoal.utils.text import names
 class FaultWatch:
     """It lasts over all epochs."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: MemberContext) -> None:
         self._member = member
         self._rounds: Rounds | None = None
         """Of the epoch in progress, if this member streams deltas in it."""

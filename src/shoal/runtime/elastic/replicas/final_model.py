@@ -18,9 +18,9 @@ from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import BadMessage, UserError
 from shoal.runtime.elastic.contents import Content, Download
 from shoal.runtime.elastic.participant import Participant
-from shoal.runtime.elastic.reports import Links
+from shoal.runtime.elastic.reports import MemberLinks
 from shoal.runtime.elastic.transfers import fetch, quickest, serve
-from shoal.runtime.step.state_transfer import Progress, only_tensor
+from shoal.runtime.step.state_transfer import TransferProgress, only_tensor
 
 FINAL_MODEL = "final-model"
 RECEIVED = "final-model-received"
@@ -48,8 +48,8 @@ class FinalModel:
         world: World,
         participant: Participant,
         receivers: Collection[Peer],
-        links: Mapping[Peer, Links],
-        on_progress: Callable[[Progress], None],
+        links: Mapping[Peer, MemberLinks],
+        on_progress: Callable[[TransferProgress], None],
     ) -> None:
         """Called by all peers of `world`. Those that are not `receivers` have the model."""
         tag = Tag(FINAL_MODEL, world.members.since, (world.members.epoch,))

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from shoal.core.world import Peer
-from shoal.runtime.elastic.forecast import Forecast
+from shoal.runtime.elastic.forecast import EpochForecast
 from shoal.runtime.elastic.replicas.assignment import Assignment
 from shoal.runtime.elastic.replicas.choice import Choice
 from shoal.runtime.elastic.replicas.tuning import Tuner
@@ -18,7 +18,7 @@ STREAMING_SLACK = 3
 
 
 @dataclass(frozen=True, kw_only=True)
-class ReplicaForecast(Forecast):
+class ReplicaForecast(EpochForecast):
     """`tuner` has made `choice`."""
 
     tuner: Tuner

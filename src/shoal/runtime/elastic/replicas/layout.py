@@ -20,15 +20,15 @@ from shoal.job import Job
 from shoal.mixing import Setting, traits_of, unfit
 from shoal.runtime.elastic.best_model import BestModel, step_to_share
 from shoal.runtime.elastic.decision import Decision, Role
-from shoal.runtime.elastic.layout import Layout, Member
-from shoal.runtime.elastic.notices import Notice
+from shoal.runtime.elastic.layout import ElasticLayout, MemberContext
+from shoal.runtime.elastic.notices import LeaderNotice
 from shoal.runtime.elastic.participant import Participant, TrainerParticipant
 from shoal.runtime.elastic.replicas.assignment import Assignment, recovery_of, settled
 from shoal.runtime.elastic.replicas.fault_watch import FaultWatch
 from shoal.runtime.elastic.replicas.forecast import ReplicaForecast
 from shoal.runtime.elastic.replicas.lineage import Lineage, abridged, completed
 from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, owed
-from shoal.runtime.elastic.replicas.recovery import Moves, Recovery
+from shoal.runtime.elastic.replicas.recovery import Recovery, Transition
 from shoal.runtime.elastic.replicas.replica_transfer import state_digest
 from shoal.runtime.elastic.replicas.rules import ReplicaRules, states_of, superseded
 from shoal.runtime.elastic.replicas.tuning import Tuner, is_adaptive
@@ -55,7 +55,7 @@ LEFT_OUT = (
 )
 
 
-class Replicas(Layout[MemberState, Assignment]):
+class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
     """One member's replica.
 
     Raises:
@@ -67,7 +67,7 @@ class Replicas(Layout[MemberState, Assignment]):
     tunes = True
     """As for `ReplicaRules`."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: MemberContext) -> None:
         super().__init__(member)
         _refuse_inelastic(member.job, member.plan)
         self._monitor = member.monitor
@@ -217,7 +217,7 @@ class Replicas(Layout[MemberState, Assignment]):
         fields: EpochFields = {} if last is None else {"kept": dict(moves.plan.kept), **self._repeated_samples()}
         return replace(epoch, first_step=first_step, fields=fields)
 
-    def _drawn(self, reports: Reports[MemberState], moves: Moves, shares: Mapping[Peer, int]) -> Drawn:
+    def _drawn(self, reports: Reports[MemberState], moves: Transition, shares: Mapping[Peer, int]) -> Drawn:
         return self._rules.drawn(reports, moves.plan, moves.step, shares, moves.assignment.choice.stride)
 
     def _begin_supply(
@@ -228,7 +228,7 @@ class Replicas(Layout[MemberState, Assignment]):
 
     def _moves(
         self, participant: Participant, reports: Reports[MemberState], decision: Decision[Assignment], decider: Peer
-    ) -> Moves:
+    ) -> Transition:
         assignment = decision.order
         if assignment is None or not assignment.fits(decision.active, reports.keys()):
             raise BadMessage(decider, decision.step, "decision: it does not fit the members")
@@ -238,7 +238,7 @@ class Replicas(Layout[MemberState, Assignment]):
         continuing = {peer: states[peer] for peer in assignment.continuing}
         links = {peer: report.links for peer, report in reports.items()}
         plan = recovery_of(assignment, continuing, [block.nbytes for block in participant.blocks], links)
-        return Moves(step=decision.step, assignment=assignment, states=continuing, links=links, plan=plan)
+        return Transition(step=decision.step, assignment=assignment, states=continuing, links=links, plan=plan)
 
     def _prepare_handover(self, participant: Participant, *, is_superseded: bool) -> None:
         """Make this member's state what `states_of` has assumed."""
@@ -261,7 +261,7 @@ class Replicas(Layout[MemberState, Assignment]):
         if aligns and await participant.align(world, digests, example):
             self._lineage.outdate_digests()
 
-    async def _take_state(self, world: World, participant: Participant, moves: Moves) -> None:
+    async def _take_state(self, world: World, participant: Participant, moves: Transition) -> None:
         is_promoted = world.me in moves.assignment.promoted and self._lineage.is_new
         if is_promoted or (world.me in moves.plan.late and moves.step):
             self._is_joiner = True  # its initial model is overwritten, so it can no longer begin the run
@@ -271,7 +271,7 @@ class Replicas(Layout[MemberState, Assignment]):
         """The plan for the members that take steps."""
         return remaining(self._member.plan, self._training_world.members, partial(by_speed, speeds=speeds))
 
-    async def _first_step(self, participant: Participant, moves: Moves) -> int:
+    async def _first_step(self, participant: Participant, moves: Transition) -> int:
         return await self._recovery.first_step(self._training_world, participant, moves)
 
     def forecast(self, reports: Reports[MemberState], decision: Decision[Assignment]) -> ReplicaForecast | None:
@@ -301,7 +301,7 @@ class Replicas(Layout[MemberState, Assignment]):
             history.outdate_evaluation()
 
     def _epoch(
-        self, parts: Parts, plan: Plan, reports: Reports[MemberState], decision: Decision[Assignment], moves: Moves
+        self, parts: Parts, plan: Plan, reports: Reports[MemberState], decision: Decision[Assignment], moves: Transition
     ) -> Epoch:
         finished = self._history.has_final_model
         progress = {peer: reports[peer].progress for peer in moves.states}
@@ -344,7 +344,7 @@ class Replicas(Layout[MemberState, Assignment]):
     def bypassed(self) -> None:
         self._stand_by(self._history.done)
 
-    async def follow(self, last: Parts | None, notice: Notice) -> None:
+    async def follow(self, last: Parts | None, notice: LeaderNotice) -> None:
         monitor = self._monitor
         if notice.report is not None and (fields := notice.report.step_fields) is not None and monitor.wants_probe:
             monitor.probed(await self._participant(last).measure_again(monitor.speed))

@@ -22,7 +22,7 @@ from functools import cache
 
 from shoal.core.world import Peer
 from shoal.data import Drawn, Leases
-from shoal.runtime.elastic.reports import UNMEASURED_LINK, Links
+from shoal.runtime.elastic.reports import UNMEASURED_LINK, MemberLinks
 from shoal.runtime.step.state_transfer import Move
 
 NEW = ""
@@ -148,7 +148,7 @@ class RecoveryPlan:
 def plan_recovery(
     reports: Mapping[Peer, MemberState],
     sizes: Sequence[int],
-    links: Mapping[Peer, Links] | None = None,
+    links: Mapping[Peer, MemberLinks] | None = None,
     *,
     local: bool = False,
 ) -> RecoveryPlan:
@@ -265,7 +265,7 @@ def _durations(reports: Iterable[MemberState]) -> dict[str, float]:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Progress:
+class _SampleAccount:
     """The sample accounting of one lineage. Fields are as in `RecoveryPlan`."""
 
     leases: Leases
@@ -274,7 +274,7 @@ class _Progress:
     again: int
 
 
-def _progress(line: str, partition: Mapping[Peer, MemberState]) -> _Progress:
+def _progress(line: str, partition: Mapping[Peer, MemberState]) -> _SampleAccount:
     members = {peer: report for peer, report in partition.items() if report.line == line}
     head = next(iter(members.values()))
     drawn = head.drawn
@@ -300,7 +300,7 @@ def _progress(line: str, partition: Mapping[Peer, MemberState]) -> _Progress:
         (start, stop) for peer in kept for step, start, stop in head.alone.get(peer, ()) if step >= kept[peer]
     )
     again = drawn.leases.seen + drawn.count(upto) - leases.seen
-    return _Progress(
+    return _SampleAccount(
         leases=leases, alone={peer: learnt for peer, learnt in alone.items() if learnt}, kept=kept, again=again
     )
 
@@ -385,7 +385,7 @@ def _transfers(
     partitions: Mapping[str, Mapping[Peer, MemberState]],
     weights: Mapping[str, float],
     sizes: Sequence[int],
-    links: Mapping[Peer, Links],
+    links: Mapping[Peer, MemberLinks],
     averaged: Collection[str],
 ) -> Iterator[BucketMove]:
     """The state transfers of a recovery plan.
@@ -399,7 +399,7 @@ def _transfers(
         """The holder whose copy would arrive first, given its queued transfers."""
         if to in holders:
             return to
-        own = links.get(to, Links())
+        own = links.get(to, MemberLinks())
         holders = [peer for peer in holders if peer not in own.distrusted] or holders
         near = {peer: own.near.get(peer, UNMEASURED_LINK) for peer in holders}
         sender = min(holders, key=lambda peer: (near[peer][0] + busy[peer] + size / near[peer][1], peer))

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from shoal.core.world import Peer, Task, World
 from shoal.mixing import mixing_of
-from shoal.runtime.elastic.layout import Member
+from shoal.runtime.elastic.layout import MemberContext
 from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.agreed_weights import begin_agreed_weights, return_to_common_round
 from shoal.runtime.elastic.replicas.assignment import Assignment
@@ -28,14 +28,14 @@ from shoal.runtime.elastic.replicas.member_state import MemberState, RecoveryPla
 from shoal.runtime.elastic.replicas.pending_transfers import PendingTransfers
 from shoal.runtime.elastic.replicas.replica_transfer import ReplicaTransfer
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
-from shoal.runtime.elastic.reports import Links
+from shoal.runtime.elastic.reports import MemberLinks
 from shoal.runtime.elastic.transfers import quickest
 from shoal.runtime.hooks.lora_phases import phases_of
 from shoal.runtime.step.state_transfer import ProgressText
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Moves:
+class Transition:
     """What the members of an epoch do before its first step.
 
     Args:
@@ -47,7 +47,7 @@ class Moves:
     step: int
     assignment: Assignment
     states: Mapping[Peer, MemberState]
-    links: Mapping[Peer, Links]
+    links: Mapping[Peer, MemberLinks]
     plan: RecoveryPlan
 
     @property
@@ -65,13 +65,13 @@ class Moves:
 
 
 class Recovery:
-    """One member's part in the `Moves` of all its epochs.
+    """One member's part in the `Transition` of all its epochs.
 
     Args:
         adaptive: the run chooses its own synchronisation.
     """
 
-    def __init__(self, member: Member, lineage: Lineage, *, adaptive: bool) -> None:
+    def __init__(self, member: MemberContext, lineage: Lineage, *, adaptive: bool) -> None:
         self._member = member
         self._world = member.world
         self._lineage = lineage
@@ -110,7 +110,7 @@ class Recovery:
         if not self._training_on:
             self._member.show_wait(text, self._step)
 
-    def catch_up(self, participant: Participant, moves: Moves) -> None:
+    def catch_up(self, participant: Participant, moves: Transition) -> None:
         """Begin to receive the model in the background, if it is this member's turn."""
         admission = moves.assignment.admission
         me = self._world.me
@@ -121,7 +121,7 @@ class Recovery:
         else:
             self._show_wait("waiting for its turn to receive the model")
 
-    async def take_state(self, world: World, participant: Participant, moves: Moves) -> None:
+    async def take_state(self, world: World, participant: Participant, moves: Transition) -> None:
         """Make this member's buckets fit those of the other peers of `world`."""
         assignment = moves.assignment
         admission = assignment.admission
@@ -146,7 +146,7 @@ class Recovery:
             )
         await catch_up.begin(participant, assignment, moves.links, moves.step)
 
-    async def _transfer(self, world: World, participant: Participant, moves: Moves) -> None:
+    async def _transfer(self, world: World, participant: Participant, moves: Transition) -> None:
         mixing = participant.mixing
         keep_training = mixing.traits.alone or mixing.awaited(moves.step) > moves.step
         compact = _sends_compactly(moves)
@@ -160,7 +160,7 @@ class Recovery:
         )
         self._pending.add(self._receivers)
 
-    async def first_step(self, world: World, participant: Participant, moves: Moves) -> int:
+    async def first_step(self, world: World, participant: Participant, moves: Transition) -> int:
         """This worker's first step. The others may have advanced while a joiner waited for the model."""
         job = self._member.job
         mixing = participant.mixing
@@ -197,7 +197,7 @@ class Recovery:
         self._training_on = True
 
 
-def _sends_compactly(moves: Moves) -> bool:
+def _sends_compactly(moves: Transition) -> bool:
     """Whether the members round their optimizers' moments to send fewer bytes to a joiner. They do if their gradients
     are lossy anyway, and if a failure may have left only some of them rounded."""
     if any(state.rounded_at == state.done for state in moves.states.values()):

@@ -25,7 +25,7 @@ from shoal.mixing import Traits, mixing_of, traits_of
 from shoal.mixing.federated import Federated
 from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.member_state import NEW, BucketMove, MemberState
-from shoal.runtime.step.state_transfer import Progress, transfer
+from shoal.runtime.step.state_transfer import TransferProgress, transfer
 
 STATE = "state"
 STATE_VECTORS = 3
@@ -66,7 +66,7 @@ class ReplicaTransfer:
         self._received: list[tuple[BucketMove, Packed]] = []
 
     async def run(
-        self, moves: Sequence[BucketMove], *, keep_training: bool, on_progress: Callable[[Progress], None]
+        self, moves: Sequence[BucketMove], *, keep_training: bool, on_progress: Callable[[TransferProgress], None]
     ) -> dict[Peer, Task[None]]:
         """Return once this member has its state. Unless it may `keep_training`, wait until all others have theirs.
 

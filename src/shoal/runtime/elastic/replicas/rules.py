@@ -14,7 +14,7 @@ from shoal.data.block_leases import BlockOrder
 from shoal.job import Job
 from shoal.mixing.group_rule import MOST_STRIDE, follows_rule
 from shoal.planners.sync import traits_of
-from shoal.runtime.elastic.decision import Decision, Role, Rules
+from shoal.runtime.elastic.decision import Decision, LayoutRules, Role
 from shoal.runtime.elastic.replicas.assignment import Assignment, assign, recovery_of, settled
 from shoal.runtime.elastic.replicas.choice_text import describe
 from shoal.runtime.elastic.replicas.faulty import (
@@ -38,7 +38,7 @@ LINK_NOISE = 2.0
 """Other traffic may lower the measured bandwidth of a link by up to this factor."""
 
 
-class ReplicaRules(Rules[MemberState, Assignment]):
+class ReplicaRules(LayoutRules[MemberState, Assignment]):
     """Args:
     plan: the run's initial plan, whose first peer is the host unless another says so.
     tunes: whether members measure their speeds, and choose shares and synchronisation from them.

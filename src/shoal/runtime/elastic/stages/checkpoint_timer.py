@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from typing import TypeVar
 
-from shoal.runtime.elastic.layout import Member
+from shoal.runtime.elastic.layout import MemberContext
 from shoal.runtime.loop.stopping import Stopping
 
 T = TypeVar("T")
@@ -19,7 +19,7 @@ REPLICATION_SHARE = 0.1
 class CheckpointTimer:
     """One member's timer. A membership change does not postpone a checkpoint, or frequent changes would prevent all."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: MemberContext) -> None:
         self._member = member
         self._due = math.inf
         self._saving_since = 0.0

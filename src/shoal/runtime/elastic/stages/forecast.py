@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from shoal.core.world import Peer
-from shoal.runtime.elastic.forecast import Forecast
+from shoal.runtime.elastic.forecast import EpochForecast
 from shoal.runtime.elastic.link_tests import MAX_PING_BYTES
 from shoal.runtime.elastic.stages.placement import Placement
 from shoal.runtime.elastic.stages.pool_plans import step_s
@@ -18,7 +18,7 @@ PLANNING_S = 5.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class StageForecast(Forecast):
+class StageForecast(EpochForecast):
     """Args:
     speeds: all members → the FLOP/s that the plan assumes.
     busy_s: the members of the plan → their computing time in a step.
@@ -29,7 +29,7 @@ class StageForecast(Forecast):
 
     @classmethod
     def of(cls, placement: Placement, me: Peer, *, move_s: float, synchronous: bool) -> StageForecast:
-        """For the member `me`. `move_s` is as in `Shards`, and `synchronous` as for `LocalState`."""
+        """For the member `me`. `move_s` is as in `StageState`, and `synchronous` as for `LocalState`."""
         plan = placement.plan
         seconds = step_s(plan, placement.cluster)
         loads = {} if plan.prediction is None else plan.prediction.loads

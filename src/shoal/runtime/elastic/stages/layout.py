@@ -27,21 +27,21 @@ from shoal.planners._problem import has_flag
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.best_model import BestModel, step_to_share
 from shoal.runtime.elastic.decision import Decision
-from shoal.runtime.elastic.layout import Idle, Layout, Member
-from shoal.runtime.elastic.notices import SHOWN, Notice
+from shoal.runtime.elastic.layout import ElasticLayout, Idle, MemberContext
+from shoal.runtime.elastic.notices import SHOWN, LeaderNotice
 from shoal.runtime.elastic.reports import Compute, MemberReport, Reports, servers
 from shoal.runtime.elastic.shards.leasing import in_fixed_order
 from shoal.runtime.elastic.stages import replication, resharding
 from shoal.runtime.elastic.stages.checkpoint_timer import CheckpointTimer
 from shoal.runtime.elastic.stages.forecast import StageForecast
 from shoal.runtime.elastic.stages.local_state import LocalState
-from shoal.runtime.elastic.stages.machines import Machine, assumed, cluster_of
-from shoal.runtime.elastic.stages.messages import Loaded, Order, Shards, interrupted
+from shoal.runtime.elastic.stages.machines import PoolMachine, assumed, cluster_of
+from shoal.runtime.elastic.stages.messages import Loaded, StageAssignment, StageState, interrupted
 from shoal.runtime.elastic.stages.placement import Placement, layers_of
 from shoal.runtime.elastic.stages.pool_compaction import ROUNDED_SHARE, exact_copy_s, is_slow_to_copy
 from shoal.runtime.elastic.stages.pool_plans import free_link_share, waits_for_links
 from shoal.runtime.elastic.stages.replication import Replicator
-from shoal.runtime.elastic.stages.resharding import Shard, State, Version
+from shoal.runtime.elastic.stages.resharding import Shard, ShardedState, Version
 from shoal.runtime.elastic.stages.rules import StageRules, machines_of, newest_state, placement_of, without_checkpoint
 from shoal.runtime.elastic.stages.stage_speeds import StageTimes
 from shoal.runtime.elastic.stages.stage_weights import StageWeights
@@ -69,16 +69,16 @@ SHARED_KEYS = {"steps", "seed", "log_every", "eval_every", "keep_best", "patienc
 """The keys of ``[run]`` on which all members must agree."""
 
 
-class Stages(Layout[Shards, Order]):
+class StageLayout(ElasticLayout[StageState, StageAssignment]):
     """One member's stages."""
 
-    held_type = Shards
-    order_type = Order
+    held_type = StageState
+    order_type = StageAssignment
     is_sharded = True
     meeting_deadline_s = LONG_WAIT_S
     forwarded = SHOWN
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: MemberContext) -> None:
         super().__init__(member)
         world = member.world
         job = member.job
@@ -100,7 +100,7 @@ class Stages(Layout[Shards, Order]):
         )
         self._version: Version | None = None  # of the epoch in which this worker trains
         self._replicator: Replicator | None = None
-        self._confirmed = 0  # as in `Shards`
+        self._confirmed = 0  # as in `StageState`
         self._move_s = 0.0
         self._admitted = world.founder
         self._timer = CheckpointTimer(member)
@@ -192,9 +192,9 @@ class Stages(Layout[Shards, Order]):
 
     # ---------------------------------------------------------------------------------------------- between epochs
 
-    async def report(self, last: Parts | None, common: MemberReport[Any]) -> MemberReport[Shards]:
-        machine = Machine.of(self._own, self._world.me, {})
-        shards = Shards(
+    async def report(self, last: Parts | None, common: MemberReport[Any]) -> MemberReport[StageState]:
+        machine = PoolMachine.of(self._own, self._world.me, {})
+        shards = StageState(
             states=self._local.held(),
             confirmed=max(self._confirmed, self._local.confirmed),
             number=self._number,
@@ -211,11 +211,11 @@ class Stages(Layout[Shards, Order]):
         compute = Compute(machine=self._member.monitor.links.machine, device=machine.device, host=machine.host)
         return replace(common, held=shards, compute=compute, progress=progress)
 
-    def problem_with(self, last: Parts | None, report: MemberReport[Shards]) -> str:
+    def problem_with(self, last: Parts | None, report: MemberReport[StageState]) -> str:
         return "no device" if report.compute.device is None or report.compute.host is None else ""
 
     async def move(
-        self, last: Parts | None, reports: Reports[Shards], decision: Decision[Order], decider: Peer
+        self, last: Parts | None, reports: Reports[StageState], decision: Decision[StageAssignment], decider: Peer
     ) -> Epoch | Idle | None:
         if not any(report.progress.admitted for report in reports.values()):
             raise NotAdmitted  # they would begin another run from step 0
@@ -234,7 +234,7 @@ class Stages(Layout[Shards, Order]):
         self._begin_supply(reports, decision)
         return await self._idle(reports, state, decision, entry) if isinstance(entry, str) else entry
 
-    def _begin_supply(self, reports: Reports[Shards], decision: Decision[Order]) -> None:
+    def _begin_supply(self, reports: Reports[StageState], decision: Decision[StageAssignment]) -> None:
         """A pool keeps the order of a fixed run, so each of its workers needs every block."""
         if (supply := self._member.supply) is None or decision.is_complete or decision.order is None:
             return
@@ -243,7 +243,7 @@ class Stages(Layout[Shards, Order]):
         waiting = [peer for peer in decision.active if reports[peer].stock.has_waited]
         supply.begin(lambda: drawn, reports, decision, waiting=waiting)
 
-    def forecast(self, reports: Reports[Shards], decision: Decision[Order]) -> StageForecast:
+    def forecast(self, reports: Reports[StageState], decision: Decision[StageAssignment]) -> StageForecast:
         assert self._placement is not None
         move_s = max(report.held.move_s for report in reports.values())
         return StageForecast.of(self._placement, self._world.me, move_s=move_s, synchronous=self._synchronous)
@@ -252,7 +252,7 @@ class Stages(Layout[Shards, Order]):
         self._placement = self._replicator = None
         self._member.show_wait("on standby")
 
-    async def _hand_over(self, reports: Reports[Shards], state: State) -> None:
+    async def _hand_over(self, reports: Reports[StageState], state: ShardedState) -> None:
         """Copy the checkpoint of a finished run to the members that lack it."""
         replicator = self._local.replicator(state.version, state.holders, cluster_of(machines_of(reports)))
         if replicator is None:
@@ -267,7 +267,11 @@ class Stages(Layout[Shards, Order]):
             await self._best_model.share(without_bypassed(self._world), step)
 
     async def _idle(
-        self, reports: Reports[Shards], state: State | None, decision: Decision[Order], lacking: str
+        self,
+        reports: Reports[StageState],
+        state: ShardedState | None,
+        decision: Decision[StageAssignment],
+        lacking: str,
     ) -> Idle:
         """Save `state`, since no member will train on."""
         history = self._history
@@ -290,7 +294,7 @@ class Stages(Layout[Shards, Order]):
             gc.collect()  # modules and their hooks form reference cycles
 
     async def _reshard(
-        self, reports: Reports[Shards], state: State | None, placement: Placement, order: Order
+        self, reports: Reports[StageState], state: ShardedState | None, placement: Placement, order: StageAssignment
     ) -> Epoch | str | None:
         """Carry out `order`. Returns this worker's epoch, None for a reserve, or why training cannot start."""
         world = without_bypassed(self._world)
@@ -357,7 +361,7 @@ class Stages(Layout[Shards, Order]):
             fields={"again": 0, "twice": 0},
         )
 
-    def _rounded_from(self, placement: Placement, state: State | None) -> int | None:
+    def _rounded_from(self, placement: Placement, state: ShardedState | None) -> int | None:
         """`Version.rounded_from` of the epoch that continues `state`."""
         if not (self._job.compress.is_compact and self._synchronous):
             return None
@@ -370,9 +374,9 @@ class Stages(Layout[Shards, Order]):
         self,
         active: World,
         plan: Plan,
-        state: State | None,
+        state: ShardedState | None,
         shards: Mapping[Peer, Shard],
-        machine: Machine,
+        machine: PoolMachine,
         step: int,
         ways: FlowPaths | None,
     ) -> Loaded:
@@ -407,7 +411,7 @@ class Stages(Layout[Shards, Order]):
     def _progress(self) -> ProgressText:
         return ProgressText(self._world, "the training state", self._member.show_wait)
 
-    async def _begin(self, placement: Placement, version: Version, step: int, order: Order) -> None:
+    async def _begin(self, placement: Placement, version: Version, step: int, order: StageAssignment) -> None:
         """All members have their part of the new plan."""
         world = self._world
         history = self._history
@@ -442,7 +446,7 @@ class Stages(Layout[Shards, Order]):
         self._history.record_best(latest([self._history.best, self._local.best]))
         self._history.record_checkpoint(step, result, self._run_options.tell)
 
-    async def follow(self, last: Parts | None, notice: Notice) -> None:
+    async def follow(self, last: Parts | None, notice: LeaderNotice) -> None:
         history = self._history
         if notice.save is not None and self._replicator is not None:
             self._replicated(notice.save, await self._replicator.replicate(notice.save, {}))

@@ -14,9 +14,9 @@ from shoal.core.state.best import Best, as_meta, in_meta, latest
 from shoal.core.world import Peer, World
 from shoal.job import Job
 from shoal.runtime.elastic.stages import resharding
-from shoal.runtime.elastic.stages.replica_store import Store
+from shoal.runtime.elastic.stages.replica_store import CheckpointStore
 from shoal.runtime.elastic.stages.replication import DISK, Replicator
-from shoal.runtime.elastic.stages.resharding import Held, Shard, State, Version
+from shoal.runtime.elastic.stages.resharding import Held, Shard, ShardedState, Version
 from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.step.setup import Parts
@@ -48,7 +48,7 @@ class LocalState:
         self._world = world
         self._job = job
         self._synchronous = synchronous
-        self._store = None if folder is None else Store(folder, world.me, job)
+        self._store = None if folder is None else CheckpointStore(folder, world.me, job)
         self.parts: Parts | None = None
         """The loaded stages."""
         self.meta: Mapping[str, Any] = {}
@@ -58,7 +58,7 @@ class LocalState:
         """The live shard, once `parts` no longer hold it."""
 
     async def open(self, *, resume: bool) -> None:
-        """Find the checkpoints on disk; see `Store.open`."""
+        """Find the checkpoints on disk; see `CheckpointStore.open`."""
         if self._store is not None:
             await self._world.run(partial(self._store.open, resume=resume), DISK)
             for meta in self._store.metadata():
@@ -91,7 +91,7 @@ class LocalState:
         if self._store is not None:
             await self._world.run(self._store.drop_spilled, DISK)
 
-    async def set_aside(self, plan: Plan, state: State | None) -> bool:
+    async def set_aside(self, plan: Plan, state: ShardedState | None) -> bool:
         """Free the loaded stages unless `plan` keeps them here. Returns whether they stay and already hold `state`."""
         live = self._live
         if live is None or state is None or (live.version, live.step) != (state.version, state.step):
@@ -110,7 +110,7 @@ class LocalState:
             self._set_aside = shard if self._store is None else self._store.spill(shard)
         self.parts = None
 
-    def shards(self, state: State | None) -> dict[Peer, Shard]:
+    def shards(self, state: ShardedState | None) -> dict[Peer, Shard]:
         """This member's shards of `state`."""
         if state is None or self._world.me not in state.holders:
             return {}
@@ -141,7 +141,7 @@ class LocalState:
             on_wait=self._on_wait,
         )
 
-    async def save_live(self, state: State, cluster: Cluster, best: Best | None) -> Path | str | None:
+    async def save_live(self, state: ShardedState, cluster: Cluster, best: Best | None) -> Path | str | None:
         """Checkpoint `state` if it exists only in memory. All members call this; returns as `Replicator.replicate`."""
         replicator = self.replicator(state.version, state.holders, cluster)
         if replicator is None or state.saved or not state.step:

@@ -11,7 +11,7 @@ from shoal.core.world import Link, Peer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Machine:
+class PoolMachine:
     """A member's device and host, and its links to the others. Names of hosts and islands are unique in the run."""
 
     device: Device
@@ -19,7 +19,7 @@ class Machine:
     links: Mapping[Peer, Link]
 
     @classmethod
-    def of(cls, own: Cluster, me: Peer, links: Mapping[Peer, Link]) -> Machine:
+    def of(cls, own: Cluster, me: Peer, links: Mapping[Peer, Link]) -> PoolMachine:
         """The member `me` of the cluster `own`, which describes this machine or all machines of the run."""
         device = own.device(me)
         host = own.host_of(me)
@@ -35,7 +35,7 @@ def assumed(peers: Collection[Peer]) -> Cluster:
     )
 
 
-def cluster_of(machines: Mapping[Peer, Machine]) -> Cluster:
+def cluster_of(machines: Mapping[Peer, PoolMachine]) -> Cluster:
     """The members as a cluster. A host's uplink and downlink are no faster than its fastest link."""
     rules: dict[tuple[str, str], Rule] = {}
     within = LOOPBACK

@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 
 from shoal.core.world import Peer
 from shoal.runtime.elastic.reports import Reports
-from shoal.runtime.elastic.stages.machines import Machine
-from shoal.runtime.elastic.stages.resharding import Held, State
+from shoal.runtime.elastic.stages.machines import PoolMachine
+from shoal.runtime.elastic.stages.resharding import Held, ShardedState
 from shoal.runtime.flows.stage_replicas import FlowPaths
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Shards:
+class StageState:
     """The state that a member of a pool reports.
 
     Args:
@@ -35,7 +35,7 @@ class Shards:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Order:
+class StageAssignment:
     """A pool's plan for one epoch.
 
     Args:
@@ -45,7 +45,7 @@ class Order:
     """
 
     plan: str
-    machines: Mapping[Peer, Machine]
+    machines: Mapping[Peer, PoolMachine]
     upcoming: Mapping[Peer, tuple[str, ...]] | None = None
 
 
@@ -58,7 +58,7 @@ class Loaded:
     problem: str = ""
 
 
-def interrupted(reports: Reports[Shards], state: State | None) -> FlowPaths | None:
+def interrupted(reports: Reports[StageState], state: ShardedState | None) -> FlowPaths | None:
     """The paths of a step that the pools can complete, because all survivors are in it and still hold their work."""
     if state is None:
         return None

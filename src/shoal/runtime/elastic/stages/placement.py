@@ -21,7 +21,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.elastic.lapses import Intervals, lapses_per_s
-from shoal.runtime.elastic.stages.machines import Machine, cluster_of
+from shoal.runtime.elastic.stages.machines import PoolMachine, cluster_of
 from shoal.runtime.elastic.stages.pool_plans import planned, recut, step_s
 from shoal.runtime.elastic.stages.repricing import changed_links, reassigned, relinked, speeds_differ
 from shoal.runtime.flows.stage_replicas import pools, reformed
@@ -103,7 +103,7 @@ class Chooser:
 
     def choose(
         self,
-        machines: Mapping[Peer, Machine],
+        machines: Mapping[Peer, PoolMachine],
         current: Placement | None,
         *,
         steps: int,
@@ -141,7 +141,7 @@ class Chooser:
             return PlanChoice(plan=kept)
         return PlanChoice(plan=kept, upcoming=best) if costs.download_s(best) else PlanChoice(plan=best)
 
-    def _candidates(self, machines: Mapping[Peer, Machine], costs: _Costs) -> list[Plan]:
+    def _candidates(self, machines: Mapping[Peer, PoolMachine], costs: _Costs) -> list[Plan]:
         """New plans for the members. If only their speeds have changed, and moderately, only the cuts move."""
         cluster = costs.cluster
         current = costs.current

@@ -26,7 +26,7 @@ from shoal.core.state.checkpoint import Found, ShardInfo
 from shoal.core.world import Peer
 from shoal.job import Job
 from shoal.models import weight_files
-from shoal.runtime.elastic.contents import Download, Item, Part
+from shoal.runtime.elastic.contents import ContentPart, Download, Item
 from shoal.runtime.elastic.stages.resharding import Held, Shard, Version
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.resume_checks import refuse_other_job, trained_by
@@ -57,7 +57,7 @@ class ShardCopy(Download):
             raise ValueError(f"not the shard of {self._info.peer}")
         super().begin(items)
 
-    def _write(self, part: Part, raw: torch.Tensor) -> None:
+    def _write(self, part: ContentPart, raw: torch.Tensor) -> None:
         try:
             self._with_room(partial(self._copy.append, raw))
         except checkpoint.DamagedError as error:
@@ -68,7 +68,7 @@ class ShardCopy(Download):
         """The digest is checked when the last part is written."""
 
 
-class Store:
+class CheckpointStore:
     """The checkpoints that one member has on its disk."""
 
     def __init__(self, folder: RunFolder, me: Peer, job: Job) -> None:

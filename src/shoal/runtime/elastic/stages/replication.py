@@ -33,8 +33,8 @@ from shoal.job import Job
 from shoal.models import weight_files
 from shoal.runtime.elastic.contents import Content, Item
 from shoal.runtime.elastic.stages.pool_compaction import rounded
-from shoal.runtime.elastic.stages.replica_store import Store, tensors_and_scalars
-from shoal.runtime.elastic.stages.resharding import Held, Shard, State, Version
+from shoal.runtime.elastic.stages.replica_store import CheckpointStore, tensors_and_scalars
+from shoal.runtime.elastic.stages.resharding import Held, Shard, ShardedState, Version
 from shoal.runtime.elastic.transfers import fetch, serve
 from shoal.runtime.elastic.views import among
 from shoal.runtime.loop import attendance
@@ -42,7 +42,7 @@ from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.checkpointing import Saver, cannot_write
 from shoal.runtime.loop.early_stopping import is_last_step
 from shoal.runtime.step.setup import Parts
-from shoal.runtime.step.state_transfer import Progress
+from shoal.runtime.step.state_transfer import TransferProgress
 from shoal.utils.text import size
 
 HEADER = "replica-header"
@@ -90,7 +90,7 @@ def targets(
     return receivers
 
 
-def lacking_members(state: State, holdings: Mapping[Peer, Sequence[Held]]) -> list[Peer]:
+def lacking_members(state: ShardedState, holdings: Mapping[Peer, Sequence[Held]]) -> list[Peer]:
     """The members that have no complete checkpoint of the step of `state`. Each epoch may have saved that step anew."""
 
     def complete(held: Held) -> bool:
@@ -128,7 +128,7 @@ class Replicator:
 
     world: World
     job: Job
-    store: Store
+    store: CheckpointStore
     version: Version
     writers: tuple[Peer, ...]
     hosts: Mapping[Peer, str]
@@ -211,7 +211,7 @@ class Replicator:
         except OSError as error:
             return cannot_write(self.world.me, error)
 
-    async def hand_over(self, state: State, lacking: Sequence[Peer]) -> Path | str:
+    async def hand_over(self, state: ShardedState, lacking: Sequence[Peer]) -> Path | str:
         """Copy the last checkpoint to the `lacking` members. All members call this; returns as `replicate`."""
         world = self.world
         step = state.step
@@ -313,7 +313,7 @@ class Replicator:
         copy = self.store.copy_of(info, self._path(step))
         with self._waiting(f"receiving the checkpoint from {source}") as wait:
 
-            def show(progress: Progress) -> None:
+            def show(progress: TransferProgress) -> None:
                 wait.text = f"receiving the checkpoint from {source}: {size(progress.nbytes)} of {size(info.nbytes)}"
 
             await fetch(self.world, copy, [source], tag=self._shard_tag(info, step), on_progress=show)

@@ -24,7 +24,7 @@ from shoal.models import weight_files
 from shoal.runtime.elastic.deflation import deflated, inflated
 from shoal.runtime.elastic.stages.pool_compaction import rounded
 from shoal.runtime.step.setup import Parts
-from shoal.runtime.step.state_transfer import Move, Progress, no_install, no_source, transfer
+from shoal.runtime.step.state_transfer import Move, TransferProgress, no_install, no_source, transfer
 from shoal.utils import slices
 
 WANT = "state-want"
@@ -85,7 +85,7 @@ class Held:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class State:
+class ShardedState:
     """A state of which these `holders` have these shards."""
 
     version: Version
@@ -98,7 +98,7 @@ class State:
         return {shard for shards in self.holders.values() for shard in shards}
 
 
-def states(holdings: Mapping[Peer, Iterable[Held]]) -> list[State]:
+def states(holdings: Mapping[Peer, Iterable[Held]]) -> list[ShardedState]:
     """All states of which members have shards, the latest first; at one step, checkpoints before live states."""
     by_key: dict[tuple[int, bool, str], tuple[Version, dict[Peer, tuple[Peer, ...]]]] = {}
     for peer in sorted(holdings):
@@ -106,15 +106,17 @@ def states(holdings: Mapping[Peer, Iterable[Held]]) -> list[State]:
             _, holders = by_key.setdefault((held.step, held.saved, held.version.name), (held.version, {}))
             holders[peer] = held.shards
     ordered = sorted(by_key.items(), key=lambda item: item[0], reverse=True)
-    return [State(version=v, step=step, saved=saved, holders=holders) for (step, saved, _), (v, holders) in ordered]
+    return [
+        ShardedState(version=v, step=step, saved=saved, holders=holders) for (step, saved, _), (v, holders) in ordered
+    ]
 
 
-def newest(holdings: Mapping[Peer, Iterable[Held]]) -> State | None:
+def newest(holdings: Mapping[Peer, Iterable[Held]]) -> ShardedState | None:
     """The latest whole state; None if there is none."""
     return next((state for state in states(holdings) if state.version.is_whole(state.shards)), None)
 
 
-def sources(state: State, nearest_first: Sequence[Peer]) -> dict[Peer, Peer]:
+def sources(state: ShardedState, nearest_first: Sequence[Peer]) -> dict[Peer, Peer]:
     """Shard → the member to ask for it, for just enough shards to make a complete state."""
     providers: dict[Peer, Peer] = {}
     for peer in nearest_first:
@@ -155,7 +157,7 @@ async def serve(
     world: World,
     to: Peer,
     shards: Mapping[Peer, Shard],
-    on_progress: Callable[[Progress], None],
+    on_progress: Callable[[TransferProgress], None],
     *,
     compact: bool = False,
 ) -> None:
@@ -184,10 +186,10 @@ async def serve(
 async def take(
     world: World,
     parts: Parts,
-    state: State,
+    state: ShardedState,
     source: Mapping[Peer, Peer],
     own_shards: Mapping[Peer, Shard],
-    on_progress: Callable[[Progress], None],
+    on_progress: Callable[[TransferProgress], None],
 ) -> None:
     """Load the local buckets and buffers from `state`.
 

@@ -10,25 +10,25 @@ from shoal.core.plan import Plan
 from shoal.core.world import Link, Peer
 from shoal.data.block_leases import BlockOrder
 from shoal.job import Job
-from shoal.runtime.elastic.decision import Decision, Role, Rules, with_absent
+from shoal.runtime.elastic.decision import Decision, LayoutRules, Role, with_absent
 from shoal.runtime.elastic.reports import Reports, agreed_best, servers
 from shoal.runtime.elastic.shards.leasing import in_fixed_order, shortage
 from shoal.runtime.elastic.stages import resharding
 from shoal.runtime.elastic.stages.change_text import describe, describe_lapses
-from shoal.runtime.elastic.stages.machines import Machine, cluster_of
-from shoal.runtime.elastic.stages.messages import Order, Shards
+from shoal.runtime.elastic.stages.machines import PoolMachine, cluster_of
+from shoal.runtime.elastic.stages.messages import StageAssignment, StageState
 from shoal.runtime.elastic.stages.placement import ANY, Chooser, Placement, parameters_of
 from shoal.runtime.elastic.stages.replication import lacking_members
-from shoal.runtime.elastic.stages.resharding import State
+from shoal.runtime.elastic.stages.resharding import ShardedState
 from shoal.runtime.elastic.stages.stage_links import with_agreed_links
 from shoal.runtime.elastic.stages.stage_speeds import with_agreed_speeds
 from shoal.runtime.loop.early_stopping import is_last_step
 
 
-class StageRules(Rules[Shards, Order]):
+class StageRules(LayoutRules[StageState, StageAssignment]):
     """Args:
     initial: the placement to continue before the first decision, if any.
-    parameters: the names for `Shards.missing`.
+    parameters: the names for `StageState.missing`.
     estimated: as for `with_agreed_speeds`.
     before_planning: as for `Chooser`.
     """
@@ -51,7 +51,7 @@ class StageRules(Rules[Shards, Order]):
         self._estimated = estimated
         self._chooser = Chooser(job, before_planning)
 
-    def decider(self, reports: Reports[Shards]) -> Peer:
+    def decider(self, reports: Reports[StageState]) -> Peer:
         """Of the members that know the latest decision, one that has some of the state."""
         state = newest_state(reports)
         holders = () if state is None else state.holders
@@ -62,16 +62,20 @@ class StageRules(Rules[Shards, Order]):
 
         return max(reports, key=knowledge)
 
-    def missing_shards(self, reports: Reports[Shards], decision: Decision[Order], order: BlockOrder) -> str:
+    def missing_shards(
+        self, reports: Reports[StageState], decision: Decision[StageAssignment], order: BlockOrder
+    ) -> str:
         waiting = [peer for peer in decision.active if reports[peer].stock.has_waited]
         return shortage(in_fixed_order(order, decision.step, decision.active[0]), order, reports, waiting)
 
-    def choose(self, reports: Reports[Shards], previous: Decision[Order] | None) -> Decision[Order]:
+    def choose(
+        self, reports: Reports[StageState], previous: Decision[StageAssignment] | None
+    ) -> Decision[StageAssignment]:
         state = newest_state(reports)
         step = 0 if state is None else state.step
         is_complete = state is not None and is_last_step(self.job, step, agreed_best(reports))
         leaving = _leaving(reports, state if is_complete else None)
-        idle = Decision[Order](
+        idle = Decision[StageAssignment](
             roles=dict.fromkeys(reports, Role.RESERVE), step=step, is_complete=is_complete, leaving=leaving
         )
         if leaving:
@@ -103,12 +107,12 @@ class StageRules(Rules[Shards, Order]):
             peer: tuple(sorted(parameters_of(choice.upcoming, peer))) for peer in choice.upcoming.peers
         }
         roles = {peer: Role.WORKER if peer in choice.plan.peers else Role.RESERVE for peer in reports}
-        order = Order(plan=choice.plan.to_json(), machines=machines, upcoming=upcoming)
+        order = StageAssignment(plan=choice.plan.to_json(), machines=machines, upcoming=upcoming)
         reason = "" if current is None else describe(current, Placement(choice.plan, cluster_of(machines)))
         reason = reason or describe_lapses(choice.plan, lapses)
         return replace(idle, roles=roles, order=order, reason=reason)
 
-    def _timekeeper(self, reports: Reports[Shards], previous: Decision[Order] | None) -> Peer:
+    def _timekeeper(self, reports: Reports[StageState], previous: Decision[StageAssignment] | None) -> Peer:
         """A member that has the latest timings of the stages, which reserves do not get."""
         decider = self.decider(reports)
         epoch = reports[decider].progress.known_epoch
@@ -116,37 +120,37 @@ class StageRules(Rules[Shards, Order]):
         informed = [peer for peer in workers if peer in reports and reports[peer].progress.known_epoch == epoch]
         return informed[0] if informed else decider
 
-    def outline(self, order: Order) -> object:
+    def outline(self, order: StageAssignment) -> object:
         return replace(Plan.from_json(order.plan), prediction=None).to_json()
 
 
-def newest_state(reports: Reports[Shards]) -> State | None:
+def newest_state(reports: Reports[StageState]) -> ShardedState | None:
     """The latest whole state that the members have, live or in a checkpoint."""
     return resharding.newest({peer: report.held.states for peer, report in reports.items()})
 
 
-def without_checkpoint(reports: Reports[Shards], state: State) -> list[Peer]:
+def without_checkpoint(reports: Reports[StageState], state: ShardedState) -> list[Peer]:
     """The members that have no complete checkpoint of the step of `state`."""
     return lacking_members(state, {peer: report.held.states for peer, report in reports.items()})
 
 
-def machines_of(reports: Reports[Shards]) -> Mapping[Peer, Machine]:
-    machines: dict[Peer, Machine] = {}
+def machines_of(reports: Reports[StageState]) -> Mapping[Peer, PoolMachine]:
+    machines: dict[Peer, PoolMachine] = {}
     for peer, report in reports.items():
         device = report.compute.device
         host = report.compute.host
         assert device is not None
         assert host is not None
         links = {other: Link(*link) for other, link in report.links.near.items()}
-        machines[peer] = Machine(device=device, host=host, links=links)
+        machines[peer] = PoolMachine(device=device, host=host, links=links)
     return machines
 
 
-def placement_of(order: Order) -> Placement:
+def placement_of(order: StageAssignment) -> Placement:
     return Placement(Plan.from_json(order.plan), cluster_of(order.machines))
 
 
-def _leaving(reports: Reports[Shards], final: State | None) -> tuple[Peer, ...]:
+def _leaving(reports: Reports[StageState], final: ShardedState | None) -> tuple[Peer, ...]:
     """Those that wish to; and, while others keep a finished run up, those that have only come for its checkpoint."""
     kept_up_by = servers(reports)
     visitors = without_checkpoint(reports, final) if final is not None and final.saved and kept_up_by else ()

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from shoal.core.world import Link, Peer
-from shoal.runtime.elastic.stages.machines import Machine
+from shoal.runtime.elastic.stages.machines import PoolMachine
 
 BANDWIDTH_ERROR = 1.5
 LATENCY_ERROR = 2.0
@@ -14,9 +14,11 @@ LATENCY_ERROR_S = 0.02
 """Two measurements of one link may differ by these factors, and its latencies by these seconds too."""
 
 
-def with_agreed_links(machines: Mapping[Peer, Machine], before: Mapping[Peer, Machine]) -> dict[Peer, Machine]:
+def with_agreed_links(
+    machines: Mapping[Peer, PoolMachine], before: Mapping[Peer, PoolMachine]
+) -> dict[Peer, PoolMachine]:
     """`machines`, with the links of the last plan's members `before` wherever the difference may be noise."""
-    agreed: dict[Peer, Machine] = {}
+    agreed: dict[Peer, PoolMachine] = {}
     for peer, machine in machines.items():
         known = before[peer].links if peer in before else {}
         alike = {to: link for to, link in known.items() if to in machine.links and _are_alike(link, machine.links[to])}

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from shoal.core.world import Peer
 from shoal.runtime.elastic.speed import RECENT
-from shoal.runtime.elastic.stages.machines import Machine
+from shoal.runtime.elastic.stages.machines import PoolMachine
 from shoal.runtime.elastic.stages.placement import Placement
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
 
@@ -31,8 +31,8 @@ step's is `NOISE`."""
 
 
 def with_agreed_speeds(
-    machines: Mapping[Peer, Machine], known: Mapping[Peer, float], *, estimated: bool
-) -> dict[Peer, Machine]:
+    machines: Mapping[Peer, PoolMachine], known: Mapping[Peer, float], *, estimated: bool
+) -> dict[Peer, PoolMachine]:
     """`machines` with the speeds to plan for.
 
     Args:

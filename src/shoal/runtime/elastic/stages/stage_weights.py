@@ -9,8 +9,8 @@ from shoal.core import loading
 from shoal.core.inputs import with_restored_model
 from shoal.core.plan import Plan
 from shoal.job import Job
-from shoal.runtime.elastic.layout import Member
-from shoal.runtime.elastic.stages.messages import Order
+from shoal.runtime.elastic.layout import MemberContext
+from shoal.runtime.elastic.stages.messages import StageAssignment
 from shoal.runtime.elastic.stages.placement import ANY, Placement, parameters_of
 from shoal.runtime.elastic.stages.takeover import could_take_over
 from shoal.runtime.loop.membership import LOAD
@@ -22,7 +22,7 @@ from shoal.utils.transfer_rate import DownloadStatus
 class StageWeights:
     """One member's downloads, over all epochs."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: MemberContext) -> None:
         self._member = member
         self._weights = member.run_options.weights
         self.sizes: dict[str, int] = {}
@@ -35,7 +35,7 @@ class StageWeights:
             self.sizes = await self._member.world.run(partial(parameter_sizes, self._member.job), LOAD)
 
     def missing(self) -> tuple[int, ...]:
-        """As in `Shards`."""
+        """As in `StageState`."""
         return tuple(self._weights.missing_bytes([name]) for name in self.sizes)
 
     async def download(self, plan: Plan) -> str:
@@ -48,7 +48,7 @@ class StageWeights:
         parameters = self._expanded(parameters_of(plan, member.world.me))
         return await download(member.world, self._weights, parameters, progress, member.run_options.should_stop)
 
-    def prefetch(self, placement: Placement, order: Order) -> None:
+    def prefetch(self, placement: Placement, order: StageAssignment) -> None:
         """Download this member's layers of a better plan in the background, or else those that it could take over."""
         member = self._member
         me = member.world.me
