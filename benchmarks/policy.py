@@ -18,8 +18,7 @@ from _timing_jobs import gpt, machines
 
 from shoal import cluster as clusters
 from shoal.analysis.predict import step_time
-from shoal.analysis.predict.buckets._groups import Groups
-from shoal.analysis.predict.policy import EXACT, LOSSY, Policy, Search, bucket_sizes, search_of
+from shoal.analysis.predict.policy import Policy, Search, bucket_sizes, search_of
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan, Route, Segment, split
 from shoal.job import Job
@@ -71,15 +70,14 @@ def compare(job: Job, cluster: Cluster, plan: Plan) -> list[tuple[float, Policy,
     def cost_s(policy: Policy) -> float:
         plan = search.plan_of(policy)
         if (key := (plan.blocks, str(plan.sync))) not in known:
-            step_s = step_time(policy.job(job), cluster, plan, "rehearsal").step_s
-            known[key] = step_s + Groups(plan).handling(plan.blocks)
-        return known[key] * search.steps(policy)
+            known[key] = step_time(policy.job(job), cluster, plan, "rehearsal").step_s
+        return search.ranked_s(policy, known[key])
 
     found = []
     for lossy in (False, True):
         chosen = search.best(lossy=lossy, buckets=bucket_sizes(job, search.plan))
         best = Policy(chosen.method, SIZES[1])
-        for single in (Policy(method, size) for method in (*EXACT, *LOSSY * lossy) for size in SIZES):
+        for single in (Policy(method, size) for method in search.methods(lossy=lossy) for size in SIZES):
             if search.bound_s(single) < cost_s(best) and cost_s(single) < cost_s(best):
                 best = single
         found.append((cost_s(chosen) / cost_s(best), chosen, best))
@@ -94,8 +92,8 @@ def main() -> None:
         for where, cluster in CLUSTERS.items():
             for kind, (ratio, chosen, best) in zip(("lossless", "fastest"), compare(job, cluster, plan), strict=True):
                 apart = f", {len(chosen.apart)} tensors apart" * bool(chosen.apart)
-                better = f"  (best: {best.method}, buckets of {best.bucket} B)" * (ratio > 1.005)
-                choice = f"{chosen.method}{apart}, buckets of {chosen.bucket} B"
+                better = f"  (best: {best.method.table}, buckets of {best.bucket} B)" * (ratio > 1.005)
+                choice = f"{chosen.method.table}{apart}, buckets of {chosen.bucket} B"
                 print(f"{name:17} {where:15} {kind:8} {ratio:5.3f}  {choice}{better}", flush=True)
                 ratios.append(ratio)
     print(f"policy / best choice: {min(ratios):.3f} to {max(ratios):.3f}; {time.process_time() - began:.0f} s of CPU")

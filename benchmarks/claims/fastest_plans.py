@@ -33,8 +33,8 @@ from shoal.analysis.predict.planners import fitted
 from shoal.cluster import Cluster
 from shoal.data.tokenizer import save_bytes
 from shoal.job import recipes
-from shoal.mixing.prices import steps_of
-from shoal.planners.joint import description
+from shoal.mixing.explanation import description
+from shoal.mixing.job_prices import steps_of
 from shoal.planners.planning import DoesNotFit
 
 AUTO = 'plan={name="auto"}'

@@ -11,8 +11,8 @@ from shoal import cluster as clusters
 from shoal.core.network.measured import LinkTable
 from shoal.job import Job, dump, load
 from shoal.job.stored import load_stored, resumed
+from shoal.mixing.job_prices import steps_of
 from shoal.mixing.loss_costs import LONG_STEPS, steps_per_exact_step
-from shoal.mixing.prices import steps_of
 from shoal.planners import planning
 from shoal.planners._links import LinkCosts
 from shoal.planners._replica_links import ReplicaLinks
@@ -71,7 +71,7 @@ def test_nothing_is_compressed_between_stages_unless_the_job_allows_it(tmp_path:
 def test_fast_links_keep_exact_gradients(tmp_path: Path) -> None:
     _, found = compared(tmp_path, cluster_text(site(0, count=3)))
     assert found.chosen is found.exact and len(found.chosen.plan.peers) == 3
-    assert found.job.mixing.reason.startswith("exact gradients: a step takes")
+    assert found.job.mixing.reason.startswith("exact gradients")
 
 
 @pytest.mark.parametrize(("codec", "steps"), [("int4", 1.08), ("int8", 1.02)])

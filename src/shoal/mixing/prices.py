@@ -1,24 +1,25 @@
-"""The methods of `adaptive`, as a run chooses among them: what each costs in time and in loss."""
+"""The synchronisation methods that a policy or an elastic run chooses among, and what each costs in time and in loss.
+
+`allowed_methods` lists them. `shoal.mixing.job_prices` applies their prices to jobs and plans.
+"""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from functools import cache
 from itertools import accumulate, product
 from typing import Any
 
-from shoal.core.plan import Plan
 from shoal.core.world import Peer
-from shoal.job import Job
 from shoal.mixing._delta_messages import SIGNS
 from shoal.mixing._delta_owners import overlap_of, turns_of
 from shoal.mixing._lookups import lookup_bytes, sends_head_early
 from shoal.mixing._spares import window_of
 from shoal.mixing.agreed import OVERLAP
-from shoal.mixing.cut_costs import codec_steps, coded_cuts
 from shoal.mixing.group_links import Group, Network, Sizes
-from shoal.mixing.group_rule import SMALLEST_GROUP, effective_members, follows_rule, outer_momentum
+from shoal.mixing.group_rule import SMALLEST_GROUP, outer_momentum
 from shoal.mixing.loss_costs import CODECS, steps_per_exact_step
 from shoal.utils.text import plural
 
@@ -42,7 +43,22 @@ class Method(ABC):
     @property
     @abstractmethod
     def options(self) -> dict[str, Any]:
-        """Those of `adaptive` that select it."""
+        """The options of `adaptive` that select it, or that select its equivalent if it is not `is_elastic`."""
+
+    @property
+    def table(self) -> dict[str, Any]:
+        """The keys that select it in a job's ``[mixing]``."""
+        return {"name": ADAPTIVE, **self.options}
+
+    @property
+    def is_elastic(self) -> bool:
+        """Whether an elastic run can use it. Such a run changes only the options of `adaptive`."""
+        return self.table["name"] == ADAPTIVE
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether it gives the gradients of a single process."""
+        return self.margin == 1
 
     @property
     @abstractmethod
@@ -51,7 +67,10 @@ class Method(ABC):
     @property
     @abstractmethod
     def margin(self) -> float:
-        """How many times faster than exact gradients it must be, because its cost in loss is uncertain."""
+        """How many times faster than exact gradients it must be, because its cost in loss is uncertain.
+
+        The margin only ranks methods. It is no part of a printed cost.
+        """
 
     @abstractmethod
     def step_s(self, group: Group) -> float:
@@ -88,19 +107,33 @@ class Method(ABC):
 
 @dataclass(frozen=True, slots=True)
 class Gradients(Method):
-    """Summed gradients."""
+    """Summed gradients.
+
+    Args:
+        algorithm: its ``mixing.name``. The formulas treat all others as `adaptive` in two hops, so only a simulation
+            tells them apart.
+    """
 
     codec: str = "none"
     hops: int = 1
     late: bool = False
+    algorithm: str = ADAPTIVE
 
     @property
     def options(self) -> dict[str, Any]:
         return {"codec": self.codec, "hops": self.hops, "late": self.late}
 
     @property
+    def table(self) -> dict[str, Any]:
+        if self.algorithm == ADAPTIVE:
+            return {"name": ADAPTIVE, **self.options}
+        return {"name": self.algorithm} | ({} if self.codec == "none" else {"codec": self.codec})
+
+    @property
     def description(self) -> str:
         name = "exact gradients" if self.codec == "none" else f"gradients in {self.codec}"
+        if not self.is_elastic:
+            return f"{name} ({self.algorithm})"
         return f"{name}, applied one step late" if self.late else name
 
     @property
@@ -162,7 +195,7 @@ class Deltas(Method):
     period: int
     stride: float = 1
     momentum: float = 0.0
-    owners: Mapping[Peer, int] = field(default_factory=dict[Peer, int])
+    owners: Mapping[Peer, int] = field(default_factory=dict[Peer, int], hash=False)
     hops: int = 2
 
     @property
@@ -229,6 +262,19 @@ class Deltas(Method):
         return self.hops == 2 and (machines >= SMALLEST_GROUP or self.momentum > 0)
 
 
+RING = Gradients(hops=2, algorithm="all-reduce")
+FACTORS = Gradients(hops=2, algorithm="poseidon")
+GRADIENTS = (
+    RING,
+    Gradients(hops=2, algorithm="direct-all-reduce"),
+    FACTORS,
+    Gradients(hops=2, algorithm="caramel"),
+    *(replace(RING, codec=codec) for codec in CODECS if codec != "none"),
+    *(Gradients(codec, hops, late) for codec, hops, late in product(CODECS, (1, 2), (False, True))),
+)
+"""All ways to sum gradients that are tried. The other methods are `Deltas`, with each of `PERIODS`."""
+
+
 def method_of(options: Mapping[str, Any], stride: float = 1) -> Method:
     """The method that these `Method.options` select."""
     if options.get("period"):
@@ -237,22 +283,28 @@ def method_of(options: Mapping[str, Any], stride: float = 1) -> Method:
 
 
 def allowed_methods(
-    fixed: Mapping[str, Any], group: Group, *, can_stream: bool, steps: float | None = None
+    fixed: Mapping[str, Any], group: Group, *, can_stream: bool, steps: float | None = None, elastic: bool = True
 ) -> Iterator[Method]:
     """The methods that `group` may use if the job has `fixed` these options, the more exact ones of each kind first.
 
     Args:
         steps: the length of the run, if `shoal.mixing.group_rule` applies to its optimizer.
+        elastic: list only the methods that an elastic run can use.
     """
     period = fixed.get("period")
     if can_stream and (period or not fixed):
         yield from _streamed(fixed, group, steps)
     if group.stride > 1 or (period and len(group.network.machines) > 1):
         return
-    allowed: dict[str, Iterable[Any]] = {"codec": CODECS, "hops": (1, 2), "late": (False, True)}
-    allowed |= {key: [value] for key, value in fixed.items()}
-    for codec, hops, late in product(allowed["codec"], allowed["hops"], allowed["late"]):
-        yield Gradients(codec, hops, late)
+    yield from _summed(elastic, **{key: fixed[key] for key in ("codec", "hops", "late") if key in fixed})
+
+
+@cache
+def _summed(elastic: bool, **fixed: Any) -> tuple[Gradients, ...]:
+    """Those of `GRADIENTS` with the `fixed` options. `adaptive` also takes a codec that is not among them."""
+    others = [each for each in GRADIENTS if not each.is_elastic and fixed.items() <= each.options.items()]
+    adaptive = dict.fromkeys(replace(each, **fixed) for each in GRADIENTS if each.is_elastic)
+    return (*adaptive,) if elastic else (*others, *adaptive)
 
 
 def _streamed(fixed: Mapping[str, Any], group: Group, steps: float | None) -> Iterator[Deltas]:
@@ -266,33 +318,3 @@ def _streamed(fixed: Mapping[str, Any], group: Group, steps: float | None) -> It
         if is_large and steps is not None:
             momentum = outer_momentum(members=members, period=period, rounds=steps / group.stride / period)
         yield Deltas(period, group.stride, fixed.get("momentum", momentum), owners, hops)
-
-
-def written_method(job: Job) -> Method | None:
-    """The method that the job runs with fixed membership, if it names `ADAPTIVE` for all parameters."""
-    if job.mixing.name != ADAPTIVE or job.mixing.group:
-        return None
-    options = {**dict(job.options["mixing"]), **job.mixing.extra}  # a codec has the name that the job gives it
-    keys = ("period", "momentum", "owners", "hops") if options["period"] else ("codec", "hops", "late")
-    return method_of({key: options[key] for key in keys})
-
-
-def methods_for(job: Job, fixed: Mapping[str, Any], group: Group) -> Iterator[Method]:
-    """Those of an elastic run with these `fixed` options. Chunks stay equal, so that the job names no device."""
-    steps = job.run.steps if follows_rule(job.optimizer.name, is_private=job.data.private) else None
-    for method in allowed_methods(fixed, group, can_stream=True, steps=steps):
-        yield replace(method, owners={}) if isinstance(method, Deltas) else method
-
-
-def method_steps(job: Job, method: Method, shares: list[int]) -> float:
-    """For replicas with these `shares` of the batch."""
-    all_weights = job.model.adapt.name == "none"
-    return method.steps_per_exact_step(workers=effective_members(shares), steps=job.run.steps, all_weights=all_weights)
-
-
-def steps_of(job: Job, plan: Plan) -> float:
-    """For the synchronisation and the codecs of `plan` together."""
-    method = written_method(job)
-    shares = [route.share for route in plan.routes]
-    steps = 1.0 if method is None else method_steps(job, method, shares)
-    return steps * codec_steps(job, coded_cuts(plan))

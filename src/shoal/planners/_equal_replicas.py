@@ -17,7 +17,8 @@ from shoal.core.plan import BlockSpec, ParamSlice
 from shoal.job import Job
 from shoal.mixing.cut_costs import codec_steps
 from shoal.mixing.group_links import Group, Sizes
-from shoal.mixing.prices import Method, method_steps
+from shoal.mixing.job_prices import method_steps
+from shoal.mixing.prices import Method
 from shoal.planners._chain import Chain
 from shoal.planners._estimate import Estimator, RouteScore
 from shoal.planners._grouping import counts

@@ -12,7 +12,7 @@ from shoal.data.packing import fill_of
 from shoal.errors import UserError
 from shoal.job import AUTO
 from shoal.job.tables import Compression
-from shoal.mixing.prices import ADAPTIVE, steps_of, written_method
+from shoal.mixing.job_prices import steps_of, written_method
 from shoal.planners._attempts import Attempts, Solution
 from shoal.planners._baseline import one_route
 from shoal.planners._equal_replicas import Methods, Replicas, ReplicaSearch
@@ -43,7 +43,7 @@ def fastest_solution(attempts: Attempts) -> Solution:
     """
     job = attempts.job
     replicated = None
-    if (method := written_method(job)) is not None:
+    if (method := written_method(job)) is not None and method.is_elastic:
         replicated, _ = equal_replicas(attempts, lambda group: [method])
         if replicated is not None and job.mixing.reason:  # its policy has compared the other plans
             return replicated
@@ -142,7 +142,7 @@ def _solution(attempts: Attempts, replicas: Replicas, search: ReplicaSearch) -> 
     """None if the layout turns out not to fit, or the job cannot run with it."""
     job = search.job
     if replicas.method != written_method(job):
-        table = {"name": ADAPTIVE, "bucket": job.mixing.bucket, **replicas.method.options}
+        table = {**replicas.method.table, "bucket": job.mixing.bucket}
         job = job.with_values({"mixing": type(job.mixing).model_validate(table)})
     problem = search.problem
     draft = replicas.state.draft

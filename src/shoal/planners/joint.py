@@ -20,19 +20,19 @@ from functools import partial
 from typing import Any
 
 from shoal.cluster import Cluster
-from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import AUTO, Job
 from shoal.job.stored import leaves_codec_open
 from shoal.job.tables import USUAL_BUCKET, Compression, Mix
-from shoal.mixing.cut_costs import CUT_CODECS, codec_of, codec_steps, coded_cuts
-from shoal.mixing.prices import ADAPTIVE, POLICY_OPTIONS, methods_for, steps_of, written_method
+from shoal.mixing.cut_costs import CUT_CODECS, codec_steps, coded_cuts
+from shoal.mixing.explanation import description, explanation
+from shoal.mixing.job_prices import margin_of, methods_for, steps_of
+from shoal.mixing.prices import ADAPTIVE, POLICY_OPTIONS
 from shoal.planners._attempts import Attempts, Solution
 from shoal.planners._candidates import tried
 from shoal.planners._equal_replicas import Replicas
 from shoal.planners._fastest import alone, among_sites, cost_s, equal_replicas
 from shoal.planners._scoring import Judge
-from shoal.utils.text import clock
 
 CUTTER = "op-fence"
 """The planner that tries the codecs, if the cluster is small enough for it."""
@@ -158,25 +158,20 @@ class _Search:
 
 def _rank(solution: Solution) -> float:
     """Its cost, with the margin in favour of exact gradients."""
-    method = written_method(solution.job)
-    return cost_s(solution) * (1.0 if method is None else method.margin)
-
-
-def description(job: Job, plan: Plan) -> str:
-    """The synchronisation and the codec of `plan`."""
-    method = written_method(job)
-    text = "exact gradients" if method is None else method.description
-    if not plan.codecs:
-        return text
-    codec = codec_of(job)
-    return f"{text}; between stages, {'the codec of the job' if codec is None else codec.description}"
+    return cost_s(solution) * margin_of(solution.job, solution.plan)
 
 
 def _reason(chosen: Solution, exact: Solution, single: Solution | None) -> str:
-    text = f"{description(chosen.job, chosen.plan)}: a step takes {clock(chosen.step_s)}"
+    rivals: dict[str, float] = {}
     if chosen is not exact:
-        text += f"; in the best exact plan it would take {clock(exact.step_s)}"
+        rivals["in the best exact plan"] = exact.step_s
     if single is not None and single is not chosen and single is not exact:
-        text += f"; on the best single device it would take {clock(single.step_s)}"
-    extra = steps_of(chosen.job, chosen.plan) - 1
-    return f"{text}; the choice allows for {extra:.0%} more steps to the same loss" if extra > 0 else text
+        rivals["on the best single device"] = single.step_s
+    assert chosen.plan.prediction is not None
+    return explanation(
+        description(chosen.job, chosen.plan),
+        step_s=chosen.step_s,
+        compute_s=max(load.compute_s for load in chosen.plan.prediction.loads.values()),
+        steps=steps_of(chosen.job, chosen.plan),
+        rivals=rivals,
+    )

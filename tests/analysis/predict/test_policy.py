@@ -10,15 +10,19 @@ import pytest
 
 from analysis.predict import made
 from cli.conftest import Ran, shoal
+from planners.sites import cluster_text, site, write_job
 from runtime.worker.conftest import job_file
 from runtime.worker.exact import check_exact
 from runtime.worker.pipelines import BASE
 from shoal import cluster as clusters
-from shoal.analysis.predict.policy import EXACT, FACTORS, RING, Method, Policy, Search, search_of
+from shoal.analysis.predict.policy import Policy, Search, search_of, with_policy
 from shoal.cluster import Cluster
 from shoal.errors import Notice, UserError
 from shoal.job import dump, load
 from shoal.job.stored import load_stored
+from shoal.mixing.job_prices import written_method
+from shoal.mixing.loss_costs import steps_per_exact_step
+from shoal.mixing.prices import FACTORS, GRADIENTS, RING, Deltas, Gradients, Method, allowed_methods
 from shoal.planners import planning
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
 from shoal.runtime.preparation.defaults import open_defaults
@@ -28,6 +32,7 @@ pytestmark = pytest.mark.system
 __all__ = ["job_file", "shoal"]
 
 WIDE = (*BASE, "model.args={layers=1, width=32, heads=2}", "data.sequence=6")
+EXACT = [method for method in GRADIENTS if method.is_exact]
 
 
 def pair(bandwidth: str, memory: str = "1 GiB") -> str:
@@ -50,17 +55,16 @@ def test_fast_links_get_plain_all_reduce(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("bandwidth", "expected"),
-    [("10 Mbps", ("int8", True, 0)), ("2 Mbps", ("none", False, 1)), ("0.2 Mbps", ("none", False, 6))],
+    [("10 Mbps", Gradients("int8", late=True)), ("2 Mbps", Deltas(1)), ("0.2 Mbps", Deltas(6))],
 )
 def test_slow_links_get_late_sums_or_local_steps_only_if_allowed_and_if_they_fit(
-    tmp_path: Path, bandwidth: str, expected: tuple[str, bool, int]
+    tmp_path: Path, bandwidth: str, expected: Method
 ) -> None:
     slow = clusters.parse(pair(bandwidth))
-    method = chosen(tmp_path, slow, steps=2000).method
-    assert (method.codec, method.late, method.period) == expected
+    assert chosen(tmp_path, slow, steps=2000).method == expected
     assert chosen(tmp_path, slow, lossy=False).method in EXACT
     frugal = chosen(tmp_path, slow, used_bytes=2**30 - 1e6).method
-    assert not frugal.late and not frugal.period
+    assert isinstance(frugal, Gradients) and not frugal.late
 
 
 def test_tensors_with_time_to_travel_stay_exact(tmp_path: Path) -> None:
@@ -68,7 +72,7 @@ def test_tensors_with_time_to_travel_stay_exact(tmp_path: Path) -> None:
     assert policy.method.codec == "int8" and policy.other.codec == "none" and "p0" in policy.apart
 
 
-@pytest.mark.parametrize("method", EXACT, ids=str)
+@pytest.mark.parametrize("method", EXACT, ids=lambda method: f"{method.algorithm}-{method.hops}")
 @pytest.mark.parametrize("grouped", [False, True], ids=["whole", "grouped"])
 def test_without_a_codec_every_policy_trains_as_one_process(job_file: Path, method: Method, grouped: bool) -> None:
     apart = frozenset({"blocks.0.feed.down.weight", "norm.weight"} if grouped else ())
@@ -124,3 +128,26 @@ def test_the_choice_is_shown_stored_and_kept(shoal: Callable[..., Ran], job_file
         ran = shoal("simulate", *arguments, "--runs", tmp_path, "--steps", 4, "--resume")
     assert ran.status == 0, ran.err
     assert load_stored(file).mixing == stored and load_stored(file).run.steps == 4
+
+
+def test_both_planners_print_the_cost_in_steps_without_the_margin(tmp_path: Path) -> None:
+    text = cluster_text(site(0, count=4, within="400 kbps"))
+    file = write_job(tmp_path, text)
+    reasons = []
+    for planner in ("data-parallel", "auto"):
+        job = with_policy(load(file, ["mixing.policy=fastest", f"plan.name={planner}"]), clusters.parse(text))
+        steps = steps_per_exact_step(job.mixing.extra, members=4, steps=job.run.steps, all_weights=True)
+        assert job.mixing.reason.endswith(f"allows for {steps - 1:.0%} more steps to the same loss")
+        reasons.append(job.mixing.reason.partition(":")[0])
+    assert reasons[0] == reasons[1] and reasons[0].startswith("local steps")
+
+
+def test_an_elastic_run_is_offered_only_the_methods_that_it_can_use(tmp_path: Path) -> None:
+    on = clusters.parse(pair("1 Gbps"))
+    search = Search(made.job(tmp_path), on, made.plan(on, [1000], flops=1e9, batch=2))
+    everything = [*allowed_methods({}, search.group, can_stream=True, elastic=False)]
+    elastic = [*allowed_methods({}, search.group, can_stream=True)]
+    assert RING in everything and RING not in elastic
+    assert elastic == [method for method in everything if method.is_elastic]
+    for method in everything:
+        assert written_method(Policy(method, 1).job(made.job(tmp_path))) == method

@@ -19,7 +19,7 @@ import glob
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from itertools import accumulate
 from typing import Any
 
@@ -32,20 +32,19 @@ from shoal.core.plan import BlockSpec, Plan
 from shoal.core.state.layout import block_bytes, join_blocks
 from shoal.job import AUTO, Job
 from shoal.job.tables import USUAL_BUCKET, Mix
-from shoal.mixing import prices
+from shoal.mixing.explanation import description, explanation
 from shoal.mixing.group_links import Group, Sizes
+from shoal.mixing.job_prices import margin_of, method_steps, methods_for, steps_of
 from shoal.mixing.loss_costs import CODECS
-from shoal.mixing.prices import ADAPTIVE, method_steps, methods_for
+from shoal.mixing.prices import FACTORS, POLICY_OPTIONS, RING, Deltas, Gradients, Method
 from shoal.planners import planning, sync
 from shoal.planners._bytes import state_bytes_per_element
 from shoal.planners._collectives import DirectAllReduce, per_byte_s
-from shoal.planners._equal_replicas import MOST_REPLICAS
 from shoal.planners._links import LinkCosts
 from shoal.planners._replica_links import ReplicaLinks
 from shoal.planners.joint import Comparison, compare
 from shoal.simulation.jobs.evaluator import judge, rehearsed
 from shoal.simulation.jobs.steady_state import CROWDED, messages
-from shoal.utils.units import show_seconds
 
 Progress = Callable[[int, int, str], None]
 
@@ -63,54 +62,13 @@ STEPS = (2, 2)
 
 
 @dataclass(frozen=True, slots=True)
-class Method:
-    """How the gradients of a group of tensors are summed. The last fields are options of `ADAPTIVE`."""
-
-    name: str
-    codec: str = "none"
-    hops: int = 2
-    late: bool = False
-    period: int = 0
-    momentum: float = 0.0
-
-    @property
-    def price(self) -> prices.Method:
-        """The method of an elastic run that has the same effect on the loss."""
-        if self.period:
-            return prices.Deltas(self.period, momentum=self.momentum)
-        return prices.Gradients(self.codec, self.hops, self.late)
-
-    @property
-    def table(self) -> dict[str, Any]:
-        """Its keys in a job's ``mixing`` table."""
-        if self.name == ADAPTIVE:
-            return {"name": self.name, **self.price.options}
-        return {"name": self.name} | ({} if self.codec == "none" else {"codec": self.codec})
-
-    def __str__(self) -> str:
-        if self.period:
-            return self.price.description
-        route = ("one hop", "two hops")[self.hops - 1] if self.name == ADAPTIVE else self.name
-        values = "exact gradients" if self.codec == "none" else f"gradients in {self.codec}"
-        return f"{values} ({route})" + ", applied one step late" * self.late
-
-
-RING, FACTORS = Method("all-reduce"), Method("poseidon")
-EXACT = (RING, Method("direct-all-reduce"), Method(ADAPTIVE, hops=1), FACTORS, Method("caramel"))
-LOSSY = (
-    *(each for codec in list(CODECS)[1:] for each in (Method("all-reduce", codec), Method(ADAPTIVE, codec, hops=1))),
-    *(Method(ADAPTIVE, codec, hops, late=True) for codec in CODECS for hops in (1, 2)),
-)
-
-
-@dataclass(frozen=True, slots=True)
 class Policy:
     """A method and a bucket size for the model. The parameters in `apart` use the method `other` instead."""
 
     method: Method
     bucket: int | tuple[int, ...]
     apart: frozenset[str] = frozenset()
-    other: Method = RING
+    other: Gradients = RING
 
     def method_of(self, parameter: str) -> Method:
         return self.other if parameter in self.apart else self.method
@@ -135,38 +93,64 @@ class Search:
         self._per_byte_s = min(direct, per_byte_s(LinkCosts(cluster), plan.peers))
         self.compute_s = max(map(sum, Workload.of(job, cluster, plan).micros.values()))
         self.step_s: dict[Policy, float] = {}
-        """The step time of each simulated candidate, with the CPU time of its messages."""
+        """The step time of each simulated candidate."""
+        self._plans: dict[Policy, Plan] = {}
+        self._factors: dict[Policy, float] = {}
 
     def best(self, *, lossy: bool, buckets: Sequence[int | tuple[int, ...]]) -> Policy:
-        """The cheapest policy found. `buckets` are the sizes to try."""
-        methods = [*EXACT, *LOSSY, *self._streamed()] if lossy else EXACT
-        methods = [method for method in methods if method == RING or self._fits(method)]
+        """The policy with the lowest `rank_s` that was found. `buckets` are the sizes to try."""
         best = Policy(RING, buckets[0])
-        self.cost_s(best)
-        best = self._cheapest(best, [Policy(method, buckets[0]) for method in methods], slack=NEAR)
-        near = [each for each in sorted(self.step_s, key=self.cost_s) if self.cost_s(each) <= NEAR * self.cost_s(best)]
+        self.rank_s(best)
+        best = self._cheapest(best, [Policy(method, buckets[0]) for method in self.methods(lossy=lossy)], slack=NEAR)
+        near = [each for each in sorted(self.step_s, key=self.rank_s) if self.rank_s(each) <= NEAR * self.rank_s(best)]
         best = self._cheapest(best, [replace(each, bucket=size) for each in near[:FINALISTS] for size in buckets[1:]])
-        coded = [each for each in self.step_s if each.method.codec != "none" and not each.method.late]
-        return self._cheapest(best, list(self._split(min(coded, key=self.cost_s)))) if coded else best
+        coded = [each for each in self.step_s if _is_divisible(each.method)]
+        return self._cheapest(best, list(self._split(min(coded, key=self.rank_s)))) if coded else best
 
-    def cost_s(self, policy: Policy) -> float:
-        """Predicted seconds for the progress of one exact step."""
+    def methods(self, *, lossy: bool) -> list[Method]:
+        """The methods that fit, the more exact ones first. The formulas choose the period of streamed deltas."""
+        fixed = POLICY_OPTIONS["fastest" if lossy else "lossless"]
+        allowed = [*methods_for(self._job, fixed, self.group, elastic=False)] if self.plan.blocks else [RING]
+        streamed = sorted((each for each in allowed if isinstance(each, Deltas)), key=self._formula_s)
+        methods = [*(each for each in allowed if isinstance(each, Gradients)), *streamed[:1]]
+        return sorted(filter(self._fits, methods), key=lambda each: each.margin)
+
+    def rank_s(self, policy: Policy) -> float:
+        """Simulated seconds for the progress of one exact step, with the margin in favour of exact methods."""
         if policy not in self.step_s:
-            job, plan = policy.job(self._job), self.plan_of(policy)
-            short = job.simulate.jitter == "none" and messages(plan) <= CROWDED and not policy.method.period
-            cluster = self._cluster
-            found = rehearsed(job, cluster, plan, STEPS) if short else step_time(job, cluster, plan, "rehearsal")
-            self.step_s[policy] = found.step_s + Groups(plan).handling(plan.blocks)
-        return self.step_s[policy] * self.steps(policy)
+            job = policy.job(self._job)
+            plan = self.plan_of(policy)
+            is_short = job.simulate.jitter == "none" and messages(plan) <= CROWDED
+            if is_short and isinstance(policy.method, Gradients):
+                self.step_s[policy] = rehearsed(job, self._cluster, plan, STEPS).step_s
+            else:
+                self.step_s[policy] = step_time(job, self._cluster, plan, "rehearsal").step_s
+        return self.ranked_s(policy, self.step_s[policy])
 
-    def steps(self, policy: Policy) -> float:
-        """The steps that `policy` needs for the progress of one exact step."""
-        shares = [route.share for route in self.plan.routes]
-        prices_of = {method: method.price for method in (policy.method, policy.other)}
-        steps = {method: price.margin * method_steps(self._job, price, shares) for method, price in prices_of.items()}
-        return sum(numel * steps[policy.method_of(name)] for name, numel in self._numel.items()) / self._total
+    def ranked_s(self, policy: Policy, step_s: float) -> float:
+        """The `rank_s` of `policy` if its step takes `step_s`, plus the CPU time of its messages."""
+        plan = self.plan_of(policy)
+        if policy not in self._factors:
+            job = policy.job(self._job)
+            self._factors[policy] = steps_of(job, plan) * margin_of(job, plan)
+        return (step_s + Groups(plan).handling(plan.blocks)) * self._factors[policy]
+
+    def bound_s(self, policy: Policy) -> float:
+        """A lower bound of `rank_s`."""
+        if isinstance(policy.method, Deltas):
+            return self.ranked_s(policy, policy.method.step_s(self.group))
+        codecs = {method: parse(method.codec) for method in (policy.method, policy.other)}
+        nbytes = sum(
+            codecs[policy.other if piece.name in policy.apart else policy.method].nbytes(piece.numel, 4)
+            for single in self.plan.blocks
+            for piece in single.slices
+            if not self._by_factors(policy, single)
+        )
+        return self.ranked_s(policy, max(self.compute_s, nbytes * self._per_byte_s))
 
     def plan_of(self, policy: Policy) -> Plan:
+        if policy in self._plans:
+            return self._plans[policy]
         job = policy.job(self._job)
 
         def group_of(single: BlockSpec) -> tuple[bool, str]:
@@ -176,73 +160,55 @@ class Search:
             single if self._by_factors(policy, single) else replace(single, rows=()) for single in self.plan.blocks
         ]
         blocks = join_blocks(singles, job.mixing.bucket_bytes, group_of=group_of)
-        return replace(self.plan, blocks=blocks, sync=sync.syncs(job, self._cluster, blocks))
+        self._plans[policy] = replace(self.plan, blocks=blocks, sync=sync.syncs(job, self._cluster, blocks))
+        return self._plans[policy]
 
     def reason(self, policy: Policy) -> str:
         """The choice and its predicted effect, for the user."""
-        text, step_s = str(policy.method), self.step_s[policy]
-        if policy.apart:
-            share = sum(self._numel[name] for name in policy.apart) / self._total
-            text = f"{policy.other} for {len(policy.apart)} tensors ({share:.0%} of the elements), else {text}"
-        text += f": a step takes {show_seconds(step_s)} and computes for {show_seconds(self.compute_s)}"
-        if policy.method == RING:
-            return f"{text}; nothing else is predicted to be faster"
+        job = policy.job(self._job)
+        plan = self.plan_of(policy)
         plain_s = min(seconds for each, seconds in self.step_s.items() if each.method == RING)
-        text += f"; with plain all-reduce it would take {show_seconds(plain_s)}"
-        extra = self.steps(policy) - 1.0
-        return f"{text}; the choice allows for {extra:.0%} more steps to the same loss" if extra > 1e-9 else text
+        return explanation(
+            description(job, plan),
+            step_s=self.step_s[policy],
+            compute_s=self.compute_s,
+            steps=steps_of(job, plan),
+            rivals={} if policy.method == RING else {"with plain all-reduce": plain_s},
+        )
 
     def _cheapest(self, best: Policy, candidates: Sequence[Policy], *, slack: float = 1.0) -> Policy:
         """The cheapest of `best` and `candidates`. All that may cost less than `slack` times its cost are simulated."""
-        least_s = self.cost_s(best)
+        least_s = self.rank_s(best)
         bounds = {policy: self.bound_s(policy) for policy in candidates}
         for k, policy in enumerate(sorted(bounds, key=bounds.__getitem__)):
             self._progress(k, len(candidates), "choosing how gradients are sent")
-            if bounds[policy] < (1.0 - MARGIN) * least_s * (slack if self.steps(policy) == 1.0 else 1.0):
-                least_s = min(least_s, self.cost_s(policy))
+            if bounds[policy] < (1.0 - MARGIN) * least_s * (slack if policy.method.is_exact else 1.0):
+                least_s = min(least_s, self.rank_s(policy))
         simulated = (each for each in (best, *candidates) if each in self.step_s)
-        return next(each for each in simulated if self.cost_s(each) <= (1.0 + MARGIN) * least_s)
+        return next(each for each in simulated if self.rank_s(each) <= (1.0 + MARGIN) * least_s)
 
-    def bound_s(self, policy: Policy) -> float:
-        """A lower bound of `cost_s`."""
-        codecs = {method.codec: parse(method.codec) for method in (policy.method, policy.other)}
-        nbytes = sum(
-            codecs[policy.method_of(piece.name).codec].nbytes(piece.numel, 4)
-            for single in self.plan.blocks
-            for piece in single.slices
-            if not self._by_factors(policy, single)
-        )
-        if policy.method.period:
-            nbytes = 0  # `_streamed` has chosen a period that the links carry
-        plan = self.plan_of(policy)
-        return (max(self.compute_s, nbytes * self._per_byte_s) + Groups(plan).handling(plan.blocks)) * self.steps(
-            policy
-        )
-
-    def _streamed(self) -> list[Method]:
-        """Local steps with the period that an elastic run would choose for these workers."""
+    @cached_property
+    def group(self) -> Group:
         peers = self.plan.peers
-        shares = [route.share for route in self.plan.routes]
-        if not self.plan.blocks or len(peers) > MOST_REPLICAS:
-            return []
         links = ReplicaLinks(LinkCosts(self._cluster), [[peer] for peer in peers], [1.0])
-        group = Group(
+        return Group(
             sizes=Sizes(self.plan.blocks),
             network=links.network(peers, {}),
-            shares=shares,
+            shares=[route.share for route in self.plan.routes],
             stride=1,
             compute_s=self.compute_s,
             last_pass_s=0.0,
         )
-        streamed = [each for each in methods_for(self._job, {}, group) if isinstance(each, prices.Deltas)]
-        best = min(streamed, key=lambda each: each.step_s(group) * method_steps(self._job, each, shares))
-        return [Method(ADAPTIVE, period=best.period, momentum=best.momentum)]
+
+    def _formula_s(self, method: Method) -> float:
+        return method.step_s(self.group) * method_steps(self._job, method, self.group.shares)
 
     def _by_factors(self, policy: Policy, single: BlockSpec) -> bool:
-        return bool(single.rows) and policy.method_of(single.slices[0].name).name == FACTORS.name
+        return bool(single.rows) and policy.method_of(single.slices[0].name) == FACTORS
 
     def _split(self, policy: Policy) -> Iterator[Policy]:
         """`policy` with a more exact method for some tensors."""
+        assert isinstance(policy.method, Gradients)
         exacter = list(CODECS)[: list(CODECS).index(policy.method.codec)]
         ready = dict(zip(self._numel, accumulate(self._numel.values()), strict=True))
         for share in EARLY_SHARES:
@@ -253,11 +219,18 @@ class Search:
 
     def _fits(self, method: Method) -> bool:
         """Whether `method` applies to the model, and its vectors fit into the memory that the plan leaves free."""
+        if method == RING:
+            return True
         if method == FACTORS:
             return bool(self._factored)
         with_it, without = (state_bytes_per_element(Policy(each, 1).job(self._job)) for each in (method, RING))
         extra, costs = (with_it - without) * self._total, self.plan.costs
         return all(costs.memory_of(p) + extra <= self._cluster.device(p).memory_bytes for p in self.plan.peers)
+
+
+def _is_divisible(method: Method) -> bool:
+    """Whether some tensors could use `method` with a more exact codec."""
+    return isinstance(method, Gradients) and method.codec != "none" and not method.late
 
 
 def search_of(job: Job, cluster: Cluster, progress: Progress = lambda *_: None) -> Search:
@@ -300,7 +273,7 @@ def with_policy(job: Job, cluster: Cluster, *, progress: Progress = lambda *_: N
         return joint_comparison(job, cluster, progress).job
     if job.plan.name != "data-parallel" or len(cluster.peers) == 1:
         why = "there is one worker" if len(cluster.peers) == 1 else OTHER_PLANNER
-        return job.with_values({"mixing.reason": f"{RING}: {why}"})
+        return job.with_values({"mixing.reason": f"{RING.description}: {why}"})
     search = search_of(job, cluster, progress)
     best = search.best(lossy=name == "fastest", buckets=bucket_sizes(job, search.plan))
     return best.job(job, policy=name, reason=search.reason(best))

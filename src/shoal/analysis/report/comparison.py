@@ -10,8 +10,9 @@ from typing import Any
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.job import Job
-from shoal.mixing.prices import steps_of
-from shoal.planners.joint import Comparison, description
+from shoal.mixing.explanation import description
+from shoal.mixing.job_prices import steps_of
+from shoal.planners.joint import Comparison
 from shoal.utils import text
 from shoal.utils.units import show_bandwidth
 

@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from shoal.core.world import Peer
+from shoal.mixing.explanation import explanation
 from shoal.mixing.group_rule import MOST_STRIDE, SMALLEST_GROUP
-from shoal.mixing.prices import Gradients
+from shoal.mixing.prices import GRADIENTS
 from shoal.runtime.elastic.lapses import lapses_per_s
 from shoal.runtime.elastic.replicas.choice import Choice
 from shoal.runtime.elastic.replicas.tuning import MEMBER, Tuner
-from shoal.utils.text import MOST_NAMES, names, plural
-from shoal.utils.units import show_seconds
+from shoal.utils.text import MOST_NAMES, clock, names, plural
 
 ONE_SIDED = 2.0
 """A link is slow in only one direction if the other is this many times as fast."""
@@ -56,15 +56,15 @@ def _idle_reason(tuner: Tuner, choice: Choice, idle: Peer) -> str:
     if saved_s <= (MEMBER - 1) * choice.compute_s:
         if tuner.seconds(idle, 1) < choice.compute_s / MEMBER:
             return f"one more member would not shorten the longest share of a step's {plural(batch, 'sample')}"
-        one_s = show_seconds(tuner.seconds(idle, 1))
-        return f"{idle} takes {one_s} for one sample, and the others {show_seconds(choice.compute_s)} for the step"
+        one_s = clock(tuner.seconds(idle, 1))
+        return f"{idle} takes {one_s} for one sample, and the others {clock(choice.compute_s)} for the step"
     if lapses_per_s(tuner.lapses, [*workers, idle]) > lapses_per_s(tuner.lapses, workers):
         return f"the connection to {idle} keeps failing; it is tried again once it has been steady for a while"
     if idle in replace(tuner, steps=math.inf).choose().workers:
         return f"the last {plural(int(tuner.steps), 'step')} would not repay adding it"
     if len(workers) >= SMALLEST_GROUP and idle not in tuner.with_bandwidths(FREE_LINKS).choose().workers:
         return "a larger group would need more steps for the same loss"
-    return f"{idle} would save {show_seconds(saved_s)} of a step, and {_slow_link(tuner, workers, idle)} costs more"
+    return f"{idle} would save {clock(saved_s)} of a step, and {_slow_link(tuner, workers, idle)} costs more"
 
 
 def _is_limited_by_batch(tuner: Tuner, choice: Choice) -> bool:
@@ -93,12 +93,15 @@ def _owner(tuner: Tuner, peer: Peer) -> str:
 
 def _method(tuner: Tuner, choice: Choice) -> str:
     method = choice.method
-    waiting = "does not wait"
-    if choice.step_s > choice.compute_s:
-        waiting = f"waits {show_seconds(choice.step_s - choice.compute_s)} for the network"
-    text = f"synchronisation: {method.description}: a step computes for {show_seconds(choice.compute_s)} and {waiting}"
-    exact = Gradients(hops=1), Gradients(hops=2)
-    if method in exact or choice.stride > 1:
-        return text
-    exact_s = min(each.step_s(tuner.group(choice.shares)) for each in exact)
-    return f"{text}; with exact, undelayed gradients it would wait {show_seconds(exact_s - choice.compute_s)}"
+    rivals: dict[str, float] = {}
+    if not method.is_exact and choice.stride == 1:
+        group = tuner.group(choice.shares)
+        exact = (each for each in GRADIENTS if each.is_exact and each.is_elastic)
+        rivals["with exact gradients"] = min(each.step_s(group) for each in exact)
+    return explanation(
+        f"synchronisation: {method.description}",
+        step_s=choice.step_s,
+        compute_s=choice.compute_s,
+        steps=1 / choice.progress,
+        rivals=rivals,
+    )
