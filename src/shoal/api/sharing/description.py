@@ -31,7 +31,8 @@ COMPARED_TENSORS = 32
 COMPARED_WEIGHTS = 8
 COMPARED_ROWS = 20_000
 COMPARED_MEDIA = 32
-"""Of more rows, so many are compared, at equal distances; fewer if each has an image or a sound to decode."""
+"""The most rows that are compared, at equal distances. `COMPARED_MEDIA` applies if each has an image or a sound to
+decode."""
 COLLATED_ROWS = 4
 NUMBER_ROWS = 16
 NUMBERS_PER_ROW = 32
@@ -40,7 +41,8 @@ NumpyValue = np.ndarray | np.generic
 
 
 def model_terms(model: nn.Module, weights: TrainableWeights) -> Terms:
-    """Raises `UserError` if the model cannot be shared."""
+    """The terms that describe the model: its adapter, its base and its trained parameters. Raises `UserError` if the
+    model cannot be shared."""
     _check_model(model, weights)
     terms: dict[str, Any] = {}
     for config in getattr(model, "peft_config", {}).values():
@@ -64,9 +66,9 @@ def _check_model(model: nn.Module, weights: TrainableWeights) -> None:
 
 
 def _frozen_sample(model: nn.Module) -> Iterator[float]:
-    """The first weights of some frozen matrices. Those that are quantised give their codes."""
+    """The first weights of some frozen matrices. Quantised matrices give their codes."""
     frozen = [each for each in model.parameters() if not each.requires_grad and each.ndim > 1 and not each.is_meta]
-    for index in _spread(len(frozen), COMPARED_TENSORS):
+    for index in _evenly_spaced(len(frozen), COMPARED_TENSORS):
         yield from frozen[index].detach().reshape(-1)[:COMPARED_WEIGHTS].float().tolist()
 
 
@@ -80,28 +82,32 @@ def optimizer_terms(optimizer: torch.optim.Optimizer) -> Terms:
 
 
 def data_terms(rows: Rows) -> Terms:
-    """The collated rows cover what the collator adds, such as masks and templates."""
+    """The terms that describe the data: digests of sampled rows, and of the collator's output, which covers what it
+    adds, such as masks and templates."""
     dataset: Any = rows.dataset
     count = len(dataset)
     with own_randomness():
         has_media = any(hasattr(leaf, "tobytes") and not isinstance(leaf, NumpyValue) for leaf in _leaves(dataset[0]))
-        compared = _spread(count, COMPARED_MEDIA if has_media else COMPARED_ROWS)
+        compared = _evenly_spaced(count, COMPARED_MEDIA if has_media else COMPARED_ROWS)
         return {
             "the number of rows": count,
             "the digest of the rows": _digest(dataset[row] for row in compared),
             "the digest of the collator's output": _digest(
-                rows.collated([row]) for row in _spread(count, COLLATED_ROWS)
+                rows.collated([row]) for row in _evenly_spaced(count, COLLATED_ROWS)
             ),
             DATA_NUMBERS: _repeatable_numbers(dataset),
         }
 
 
 def _repeatable_numbers(dataset: Any) -> list[float]:
-    """Some floating-point numbers of some rows. There are none if the data set draws them with its own generator."""
+    """A sample of the data set's floating-point numbers. It is empty if two readings differ, as when the data set draws
+    them with its own generator."""
     readings: list[list[float]] = []
     for _ in range(2):
         with own_randomness():
-            readings.append([each for row in _spread(len(dataset), NUMBER_ROWS) for each in _numbers(dataset[row])])
+            readings.append(
+                [each for row in _evenly_spaced(len(dataset), NUMBER_ROWS) for each in _numbers(dataset[row])]
+            )
     return readings[0] if readings[0] == readings[1] else []
 
 
@@ -109,8 +115,8 @@ def _numbers(row: Any) -> list[float]:
     numbers: list[float] = []
     for leaf in filter(_is_floating_point, _leaves(row)):
         values = (leaf.to_dense() if isinstance(leaf, Tensor) else np.asarray(leaf)).reshape(-1)
-        numbers += values[:: _spread(len(values), NUMBERS_PER_ROW).step].tolist()
-    sample = numbers[:: _spread(len(numbers), NUMBERS_PER_ROW).step]
+        numbers += values[:: _evenly_spaced(len(values), NUMBERS_PER_ROW).step].tolist()
+    sample = numbers[:: _evenly_spaced(len(numbers), NUMBERS_PER_ROW).step]
     return [number if math.isfinite(number) else 0.0 for number in sample]
 
 
@@ -120,12 +126,13 @@ def _is_floating_point(leaf: Any) -> bool:
     return isinstance(leaf, float | NumpyValue) and np.asarray(leaf).dtype.kind == "f"
 
 
-def _spread(count: int, most: int) -> range:
+def _evenly_spaced(count: int, most: int) -> range:
     return range(0, count, max(1, -(-count // most)))
 
 
 def _digest(items: Iterator[Any]) -> str:
-    """Of texts, integers and images. Only the shapes of other numbers count, since their rounding may differ."""
+    """A digest of the texts, integers and images in `items`. Only the shapes of floating-point values count, since
+    their rounding may differ."""
     digest = hashlib.sha256()
     for leaf in (leaf for item in items for leaf in _leaves(item)):
         if isinstance(leaf, Tensor | NumpyValue):
@@ -139,7 +146,7 @@ def _digest(items: Iterator[Any]) -> str:
 
 
 def _leaves(item: Any) -> Iterator[Any]:
-    """A list of integers is one leaf."""
+    """The values in the nested mappings and sequences of `item`. A list of integers is one leaf."""
     if isinstance(item, Mapping):
         for key in sorted(item):
             yield from _leaves(item[key])

@@ -1,4 +1,5 @@
-"""The folder of a script's member. It has keys, so it is with Shoal's state and not among the script's output."""
+"""The run folder of a shared script. It holds keys, so it is in Shoal's state folder and not among the script's
+output."""
 
 from __future__ import annotations
 
@@ -14,18 +15,19 @@ from shoal.transport.peering.invitation import Invitation
 from shoal.utils import system
 
 VISITED = "visited"
-"""This file shows that a friend has been in the host's run."""
+"""The name of a marker file, which shows that a friend has been in the host's run."""
 
 
 class ScriptFolder:
-    """The same script finds the same one again.
+    """A script's run folder. Its name is a digest of the script's terms, so the same script finds it again.
 
     Args:
-        terms: the script's, encoded.
+        terms: the script's encoded description.
         resumes: the script continues from a checkpoint, so a host continues its run, with the same invitation.
 
     Attributes:
-        environment: for the launcher. A further script on a machine, as for a second GPU, has a key of its own.
+        environment: variables for the launcher, which give a further script on a machine, as for a second GPU, a key of
+            its own.
 
     Raises:
         UserError: the script would replace a run that it is still hosting.
@@ -53,7 +55,7 @@ class ScriptFolder:
         (self.folder / VISITED).touch()
 
     def close(self, *, is_finished: bool) -> None:
-        """Only a run that is not finished keeps its folder."""
+        """Unlock the folder, and delete it if the run `is_finished`."""
         self._lock.close()
         if is_finished:
             shutil.rmtree(self.folder, ignore_errors=True)

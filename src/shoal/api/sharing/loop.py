@@ -17,7 +17,7 @@ from shoal.errors import UserError
 
 
 class SharedLoop:
-    """A context manager, at whose end the script has left the run.
+    """Feeds a plain training loop. It is a context manager, at whose end the script has left the run.
 
     Attributes:
         step: the number of the step in progress, from 0 on; afterwards, the steps that are done.
@@ -49,7 +49,8 @@ class SharedLoop:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        steps, self._steps = self._steps, None
+        steps = self._steps
+        self._steps = None
         if steps is not None:
             try:
                 if kind is None and self.step < self._count and not steps.is_over:

@@ -32,7 +32,7 @@ INVITATION = "SHOAL_INVITATION"
 UNREACHABLE = 'other networks cannot reach this machine; for friends elsewhere, pass relays="public" to shoal.share'
 POLL_S = 0.1
 LEAVING_S = 30.0
-"""How long a member may take to leave its run, before it is killed."""
+"""The time that the launcher may take to leave its run before it is killed."""
 RESOURCES = ResourceOptions(workers=1, threads=1, device="cpu")
 
 
@@ -45,7 +45,8 @@ class ShareOptions:
 
 
 class LauncherProcess:
-    """Starts the launcher. `resumes` and the errors are as for `ScriptFolder`."""
+    """The launcher in a child process, and the script's connection to its worker. `resumes` and the errors are as for
+    `ScriptFolder`."""
 
     def __init__(
         self,
@@ -101,11 +102,12 @@ class LauncherProcess:
         return self._session.has_ended()
 
     def error(self) -> ShoalError | None:
-        """Once it `has_ended`."""
+        """The launcher's error, if any, once it `has_ended`."""
         return self._session.error()
 
     def order(self, *, waits: bool) -> Order | None:
-        """The next order. If the script `waits`, it is None only when the launcher has ended, which has deadlines."""
+        """The worker's next order. If the script `waits`, it is None only when the launcher has ended; the launcher's
+        own deadlines bound that wait."""
         while True:
             if (order := self._received(POLL_S if waits else 0.0)) is not None:
                 if order.members > 1:

@@ -9,7 +9,7 @@ from shoal.utils.terminal import echo
 
 
 def say(text: str) -> None:
-    """The line appears above a progress bar of the script, if it has one."""
+    """Print a line to standard error, above the script's progress bar if it has one."""
     bars = getattr(sys.modules.get("tqdm"), "tqdm", None)
     with nullcontext() if bars is None else bars.external_write_mode(file=sys.stderr):
         echo(f"shoal: {text}", err=True)

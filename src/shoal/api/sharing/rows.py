@@ -77,7 +77,7 @@ def next_shuffle_seed() -> int:
 
 @contextmanager
 def own_randomness(seed: int = 0) -> Generator[None]:
-    """Whatever is drawn inside depends on `seed` alone, and changes nothing that the script draws."""
+    """A context whose random numbers depend on `seed` alone, and which leaves the script's generators unchanged."""
     states = random.getstate(), np.random.get_state()
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(seed)

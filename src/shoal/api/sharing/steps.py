@@ -31,10 +31,10 @@ WARM_UP_STEPS = 4
 
 
 class SharedSteps:
-    """One period of training, from step `first` to `steps`.
+    """Keeps a script's steps in line with the run, from step `first` to `steps`.
 
     Attributes:
-        has_company: the run's weights count, and no longer only the script's.
+        is_shared: another member has contributed, so the script must take its weights from the run.
         is_over: the run has ended before its last step, so the script should stop.
 
     Raises:
@@ -66,10 +66,10 @@ class SharedSteps:
         self.member = LauncherProcess(
             options, self._weights, own, steps=steps, batch=rows.batch, seed=next_shuffle_seed(), resumes=first > 0
         )
-        self.has_company = not self.member.is_host or self.member.home.was_visited
+        self.is_shared = not self.member.is_host or self.member.home.was_visited
         self.is_over = False
-        self._is_lost = False
-        """The launcher has failed, and the host's script goes on alone."""
+        self._has_failed = False
+        """Whether the launcher has failed, so that the host's script goes on alone."""
         self._has_result = False
         self._order: Order | None = None
         self._workers = 1
@@ -89,7 +89,8 @@ class SharedSteps:
         ]
 
     def begin(self, step: int) -> list[int] | None:
-        """The rows of `step`, which are none if it is idle. None: the script takes its own.
+        """Load the run's weights for `step`, and return its rows. They are empty if the step is idle, and None if the
+        script takes its own batch.
 
         Raises:
             ShoalError: a friend's script is refused, or has lost the run.
@@ -97,12 +98,12 @@ class SharedSteps:
         order = self._order_from(step)
         self._lr_factor = 1.0
         self._row_count = 0
-        if not self.has_company:
+        if not self.is_shared:
             self._row_count = self._rows.batch
-        if self.has_company and (order is None or order.step > step):
+        if self.is_shared and (order is None or order.step > step):
             return []
         self._began = time.perf_counter()
-        if order is None or not self.has_company:
+        if order is None or not self.is_shared:
             return None
         self._weights.load(self.member.vectors.local)
         self._lr_factor = order.lr_factor if self._is_adaptive else 1.0
@@ -114,12 +115,12 @@ class SharedSteps:
         return rows
 
     def end(self, step: int, loss: float = 0.0) -> None:
-        """The optimizer has taken `step`."""
+        """Called after the optimizer has taken `step`. It sends the change of the weights if that step was ordered."""
         if self._row_count:
             self._row_s = (time.perf_counter() - self._began) / self._row_count
             self._loss = loss if math.isfinite(loss) else self._loss
             self._trained += 1
-        if self.has_company and self._order is not None and self._order.step == step:
+        if self.is_shared and self._order is not None and self._order.step == step:
             self._weights.store_change(self.member.vectors.local, self.member.vectors.result)
             self._answer(Answer(step=step + 1, result="change", loss=self._loss, row_s=self._row_s))
 
@@ -128,13 +129,14 @@ class SharedSteps:
         if done == self._steps:
             self._finish(done)
             return True
-        order = self._order_from(done) if self.has_company else None
+        order = self._order_from(done) if self.is_shared else None
         if order is not None and order.step == done:
             self._weights.load(self.member.vectors.agreed)
-        return not self.has_company or self.is_over or (order is not None and order.step == done)
+        return not self.is_shared or self.is_over or (order is not None and order.step == done)
 
     def stop_early(self, done: int) -> None:
-        """A host ends the run for all members, which takes them a step or two. A friend only leaves it."""
+        """Stop after `done` steps. A host ends the run for all members, which takes them a step or two. A friend only
+        leaves it."""
         if self.member.is_host and self.member.home.was_visited and not self.member.has_ended:
             self.member.end_run()
             while self._order or self.member.order(waits=True):
@@ -147,18 +149,18 @@ class SharedSteps:
 
     def _order_from(self, step: int) -> Order | None:
         """The pending order, unless it is for an earlier step than `step`. Such an order is answered."""
-        while not (self._is_lost or self._has_result):
-            self._order = self._order or self.member.order(waits=self.has_company)
+        while not (self._has_failed or self._has_result):
+            self._order = self._order or self.member.order(waits=self.is_shared)
             if self._order is None:
                 if self.member.has_ended:
                     self._take_result()
                 break
-            self.has_company = self.has_company or self._order.is_changed
+            self.is_shared = self.is_shared or self._order.is_changed
             if self._order.step >= step:
                 break
-            if self.has_company or time.perf_counter() >= self._copy_due:
+            if self.is_shared or time.perf_counter() >= self._copy_due:
                 self._answer_with_weights(step)
-            if not self.has_company:
+            if not self.is_shared:
                 return None
         return self._order
 
@@ -174,17 +176,18 @@ class SharedSteps:
 
     def _finish(self, done: int) -> None:
         """Wait for the end of the run, in which members on standby get the final weights."""
-        if not (self.has_company or self.member.is_connected):
+        if not (self.is_shared or self.member.is_connected):
             self._has_result = True
-        while not (self._is_lost or self._has_result):
+        while not (self._has_failed or self._has_result):
             if (order := self._order or self.member.order(waits=True)) is None:
                 self._take_result()
             else:
-                self.has_company = self.has_company or order.is_changed
+                self.is_shared = self.is_shared or order.is_changed
                 self._answer_with_weights(done)
 
     def _take_result(self) -> None:
-        """The launcher has ended."""
+        """Take the run's last checkpoint, once the launcher has ended. Without one, a host goes on alone and a friend
+        fails."""
         error = self.member.error()
         result = None if error else self.member.result()
         if result is None:
@@ -192,14 +195,14 @@ class SharedSteps:
             if not self.member.is_host:
                 raise error
             say(f"training alone from here on: {error.report()}")
-            self._is_lost = True
-            self.has_company = False
+            self._has_failed = True
+            self.is_shared = False
             return
         step, weights = result
         self._has_result = True
         self.is_over = step < self._steps
-        if self.has_company or self.member.home.was_visited:
-            self.has_company = True
+        if self.is_shared or self.member.home.was_visited:
+            self.is_shared = True
             self._weights.load(weights)
 
     def _announce(self, order: Order, rows: int) -> None:

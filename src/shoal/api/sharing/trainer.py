@@ -38,7 +38,7 @@ class _Placeholder(dict[str, Any]):
 
 
 def share_trainer(trainer: Any, options: ShareOptions) -> None:
-    """A second call only replaces the options.
+    """Attach a `SharingCallback` to `trainer`. A second call only replaces the options.
 
     Raises:
         UserError: the trainer cannot be shared.
@@ -118,18 +118,18 @@ class SharingCallback(TrainerCallback):
             control.should_log = False
             self._trainer._globalstep_last_logged += 1  # the logged loss is a mean over the steps since then
         control.should_training_stop |= steps.is_over
-        self._prepare_assessment(state, control)
+        self._load_agreed_if_due(state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        self._prepare_assessment(state, control)
+        self._load_agreed_if_due(state, control)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         if self._steps is not None and state.global_step < state.max_steps:
             self._steps.stop_early(state.global_step)
 
-    def _prepare_assessment(self, state: Any, control: Any) -> None:
-        """Evaluations, checkpoints and the end get the agreed weights. The first two are skipped if the run is beyond
-        their step. `on_train_end` would be too late: it follows the loading of the best model."""
+    def _load_agreed_if_due(self, state: Any, control: Any) -> None:
+        """Load the agreed weights for an evaluation, a checkpoint or the end. The first two are skipped if the run is
+        beyond their step. `on_train_end` would be too late: it follows the loading of the best model."""
         assert self._steps is not None
         is_due = control.should_evaluate or control.should_save or control.should_training_stop
         if is_due and not self._steps.load_agreed(state.global_step):
@@ -160,7 +160,7 @@ class SharingCallback(TrainerCallback):
         return loss
 
     def _without_loss_scaling(self) -> None:
-        """In float16, the scaler would refuse a step without gradients."""
+        """Turn loss scaling off for an idle step. In float16, the scaler would refuse a step without gradients."""
         trainer = self._trainer
         if getattr(trainer.optimizer, "scaler", None) is not None:
             for owner, name, value in ((trainer.accelerator, "native_amp", False), (trainer.optimizer, "scaler", None)):
@@ -179,6 +179,7 @@ class SharingCallback(TrainerCallback):
 
     def _close(self) -> None:
         self._idle.close()
-        steps, self._steps = self._steps, None
+        steps = self._steps
+        self._steps = None
         if steps is not None:
             steps.close()

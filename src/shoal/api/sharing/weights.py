@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 PADDING = 64
-"""A bucket of a multiple of so many elements has no padding of its own, so the vector fills it."""
+"""The vector's length is a multiple of this. Its bucket then needs no padding of its own, so the vector fills it."""
 
 
 class TrainableWeights:
@@ -18,7 +18,7 @@ class TrainableWeights:
         self.named = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
         self._sizes = [parameter.numel() for parameter in self.named.values()]
         self.size = -(-sum(self._sizes) // PADDING) * PADDING
-        """That of a vector."""
+        """The length of the vector, with its padding."""
         self.is_adapter = 2 * sum(self._sizes) < sum(parameter.numel() for parameter in model.parameters())
 
     @torch.no_grad()
@@ -33,7 +33,8 @@ class TrainableWeights:
 
     @torch.no_grad()
     def store_change(self, loaded: Tensor, vector: Tensor) -> None:
-        """Store the weights that were `loaded`, as they were rounded then, less the present ones."""
+        """Write into `vector` the weights that were `loaded`, rounded to the parameters' types, minus the present
+        ones."""
         for (parameter, part), (_, before) in zip(self._parts(vector), self._parts(loaded), strict=True):
             part.copy_(parameter)
             torch.sub(before.to(parameter.dtype), part, out=part)
