@@ -16,7 +16,7 @@ from shoal.core.world import World
 from shoal.job import Job
 from shoal.runtime.elastic.forecast import EpochForecast
 from shoal.runtime.elastic.known_links import KnownLinks
-from shoal.runtime.elastic.monitor import MOST_CAUTION, Monitor
+from shoal.runtime.elastic.monitor import MAX_BACKOFF, Monitor
 from shoal.simulation.virtual.faults import Strain
 from shoal.simulation.virtual.simulation import Simulation
 
@@ -46,7 +46,7 @@ class Hopeful(EpochForecast):
         return 1.0
 
 
-@pytest.mark.parametrize(("changes", "slowdown"), [(True, 1), (False, MOST_CAUTION)])
+@pytest.mark.parametrize(("changes", "slowdown"), [(True, 1), (False, MAX_BACKOFF)])
 def test_epochs_that_change_nothing_become_rare(monkeypatch: pytest.MonkeyPatch, changes: bool, slowdown: int) -> None:
     requests: list[float] = []
 

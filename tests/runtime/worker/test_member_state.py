@@ -8,7 +8,14 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from shoal.data import Drawn, Leases
-from shoal.runtime.elastic.replicas.member_state import NEW, BucketMove, MemberState, RecoveryPlan, owed, plan_recovery
+from shoal.runtime.elastic.replicas.member_state import (
+    NEW,
+    BucketMove,
+    MemberState,
+    RecoveryPlan,
+    must_repeat,
+    plan_recovery,
+)
 from shoal.runtime.elastic.reports import MemberLinks
 from shoal.utils.deserialize import rebuilt
 
@@ -183,7 +190,7 @@ def test_member_state_round_trips_through_json() -> None:
 
 def test_interrupted_periodic_work_is_repeated_unless_a_partition_completed_it() -> None:
     """The members of that partition were not interrupted, so they would not take part."""
-    assert not owed([])
-    assert owed([[False, True]])
-    assert owed([[False, True], [True]])
-    assert not owed([[False, False], [True]])
+    assert not must_repeat([])
+    assert must_repeat([[False, True]])
+    assert must_repeat([[False, True], [True]])
+    assert not must_repeat([[False, False], [True]])

@@ -239,7 +239,7 @@ def test_a_member_may_free_its_stage_in_order_to_plan(
     job: Job, loss: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
     """As one does whose memory is full. Its live state survives that, whether or not the run rolls back."""
-    monkeypatch.setattr(StageLayout, "_make_room", lambda stages: stages._local.unload())
+    monkeypatch.setattr(StageLayout, "_free_memory_for_planner", lambda stages: stages._local.unload())
     ran = train(job, tmp_path, Arrive(D, 0.05), Crash(B, step=step))
     check(ran, loss)
     assert len(ran.fields(A, "plan")) > 1

@@ -42,7 +42,7 @@ DISK = Work("best", lane="to_host", slow=True)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _BestOffer:
-    """What a member has of the best step.
+    """One member's message about its checkpoint of the best step.
 
     Args:
         has_step: it has an intact checkpoint of that step, perhaps from a time when it trained apart from the others.
@@ -67,7 +67,7 @@ def step_to_share(job: Job, run_options: RunOptions, history: History) -> int | 
 
 
 class BestModel:
-    """One member's part in sharing it. What it has received outlasts a failure of another member."""
+    """Sends or receives the best model. A partial download survives the failure of another member."""
 
     def __init__(self, job: Job, run_options: RunOptions) -> None:
         self._job = job
@@ -95,7 +95,7 @@ class BestModel:
         receivers = [peer for peer, offer in offers.items() if offer.accepts and peer not in holders]
         if not holders or not receivers:
             return
-        progress = ProgressText(world, "the best model", partial(self._tell, "waiting", step))
+        progress = ProgressText(world, "the best model", partial(self._report, "waiting", step))
         if world.me in holders:
             await _send(world, receivers, weights, progress)
         elif world.me in receivers:
@@ -104,15 +104,16 @@ class BestModel:
             self._download.clear()
             source = holders[0] if len(holders) == 1 else f"{len(holders)} members"
             text = f"received this step's model, the run's best, from {source}"
-            self._tell("note", step, f"the best model could not be saved: {problem}" if problem else text)
+            self._report("note", step, f"the best model could not be saved: {problem}" if problem else text)
         await all_gather(world, _tag(world, STORED), _BestOffer(), within=LONG_WAIT_S)  # later deadlines are shorter
 
-    def _tell(self, kind: Literal["note", "waiting"], step: int, text: str) -> None:
+    def _report(self, kind: Literal["note", "waiting"], step: int, text: str) -> None:
         self._run_options.tell(Report(kind=kind, fields={"step": step, "steps": self._job.run.steps, "text": text}))
 
 
 def _holders(offers: Mapping[Peer, _BestOffer]) -> list[Peer]:
-    """If the step was saved before it was evaluated, no checkpoint records that it is the best."""
+    """The members that can send the best model: those whose checkpoint records the best evaluation, or else any with
+    that step. No checkpoint records it if the step was saved before it was evaluated."""
     holders = [peer for peer, offer in offers.items() if offer.has_best]
     return holders or [peer for peer, offer in offers.items() if offer.has_step]
 
@@ -154,7 +155,8 @@ async def _send(world: World, receivers: Sequence[Peer], weights: Mapping[str, S
 
 
 def _store(download: Download, folder: Path, step: int, me: Peer) -> str:
-    """Returns why the model could not be stored, or nothing. One tensor is in memory at a time."""
+    """Write the downloaded model as the checkpoint of `step`, with one tensor in memory at a time. Returns an error
+    message, which is empty on success."""
     if download.error is not None:
         return str(download.error)
     content = download.content()
@@ -172,7 +174,8 @@ def _store(download: Download, folder: Path, step: int, me: Peer) -> str:
 
 
 def _tensor_in(content: Content, index: int) -> tuple[str, Tensor]:
-    """Raises `ValueError` unless that item is one tensor of a checkpoint."""
+    """The name and value of the tensor in item `index`. Raises `ValueError` unless the item is exactly one tensor of a
+    checkpoint."""
     ((key, tensor),) = content.state(index).items()
     if not isinstance(tensor, Tensor) or tensor.dtype not in weight_files.DTYPES.values():
         raise ValueError(f"{key} is not a tensor of a checkpoint")

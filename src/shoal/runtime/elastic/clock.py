@@ -1,7 +1,8 @@
 """The numbers that a member of an elastic run gives to `World.regroup`.
 
-That changes the members only from one number to the next, but they also come and go while no step is taken, and steps
-may be rolled back. It is therefore given a *clock*, which may be ahead of the step.
+`World.regroup` changes the members only between two consecutive numbers. Step numbers would not do, because members
+also come and go while no step is taken, and steps may be rolled back. It is given a logical *clock* instead, which may
+be ahead of the step.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from shoal.core.world import Members, World
 from shoal.runtime.loop.history import History
 
 POLL_S = 0.2
-"""How often a member that takes no steps looks for a change."""
+"""The interval at which a member that takes no steps checks for a membership change."""
 
 
 class RegroupClock:
@@ -22,9 +23,9 @@ class RegroupClock:
         self._world = world
         self._history = history
         self._ahead = 0
-        """The clock less the step."""
+        """The number by which the clock is ahead of the step."""
         self.last = 0
-        """What `World.regroup` was last given."""
+        """The last number that was passed to `World.regroup`."""
 
     @property
     def now(self) -> int:
@@ -36,15 +37,16 @@ class RegroupClock:
         return self._world.members.since - self._ahead
 
     def align(self) -> None:
-        """The world's present epoch begins with the history's step."""
+        """Set the clock so that the world's current epoch begins at the history's step."""
         self._ahead = max(0, self._world.members.since - self._history.done)
 
     def advance(self) -> None:
-        """Without a step."""
+        """Advance the clock by one without taking a step."""
         self._ahead += 1
 
     async def regroup(self, number: int) -> Members:
-        """Enters one epoch at most, although a turn of several steps may have passed the beginning of two."""
+        """Call `World.regroup` with `number`. It enters one epoch at most, although a turn of several steps may have
+        passed the beginning of two."""
         world = self._world
         if world.change_agreed() and (since := world.renew()) is not None:
             number = min(number, since)
@@ -52,7 +54,7 @@ class RegroupClock:
         return await world.regroup(number)
 
     async def await_change(self, stopped: Callable[[], bool]) -> bool:
-        """Wait until the world has other members. False if `stopped` is true before."""
+        """Wait for a membership change. Returns False if `stopped` becomes true first."""
         world = self._world
         members = world.members
         while not world.change_agreed():

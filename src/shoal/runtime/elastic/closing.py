@@ -1,5 +1,5 @@
-"""One member's part in the end of an elastic run: who is owed the result, whose work it is, and the host's wish to end
-the run early."""
+"""Bookkeeping for the end of an elastic run: which members still need the final model, how much work each has done, and
+whether the host wants to end the run early."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from shoal.runtime.elastic.reports import Reports, final_holders, servers
 from shoal.runtime.loop.reporting import Report
 
 RECONNECT_DEADLINES = 5
-"""Peer deadlines after losing the others, within which a host that has woken is connected to them again."""
+"""The time, in multiples of ``run.peer_deadline``, in which a host that has woken up reconnects to the others."""
 MAY_HAVE_FINISHED = "the other members do not answer, and may have finished the run; looking for them"
 
 
 class RunEnding:
-    """What the controller of one worker remembers for the end of the run."""
+    """One worker's state for the end of the run, kept across epochs."""
 
     def __init__(self, member: MemberContext) -> None:
         self._member = member
@@ -25,14 +25,14 @@ class RunEnding:
         self._run_options = member.run_options
         self._has_reported_ending = False
         self._serving: set[Peer] = set()
-        """The others of the last meeting that would give this member the model after the last step."""
+        """The other members of the last meeting that would send this one the final model after the last step."""
         self._has_failed = False
         """Whether a failure has ended the epoch since that meeting."""
         self._expects_until = 0.0
-        """Until when a host that has lost all others expects to meet them again."""
+        """The time until which a host that has lost all other members waits to meet them again."""
 
     def wishes_to_end(self) -> bool:
-        """For this member's report."""
+        """Whether this member's user has asked to end the run. The caller must put the answer into its report."""
         self._has_reported_ending = self._run_options.ends_run()
         return self._has_reported_ending
 
@@ -41,10 +41,11 @@ class RunEnding:
         if not self._has_reported_ending and self._run_options.ends_run():
             self._member.monitor.renew("the host ends the run")
 
-    def failed(self) -> None:
+    def record_failure(self) -> None:
         self._has_failed = True
 
     def learn_from(self, reports: Reports[Any]) -> None:
+        """Merge the members' attendance, and record which of them are hosts and which have the final model."""
         attendance = self._history.attendance
         for report in reports.values():
             attendance.merge(report.progress.attendance)
@@ -56,9 +57,9 @@ class RunEnding:
             final = reports[holders[0]].progress.attendance
             attendance.adopt_work(final)
             attendance.add_results(attendance.complete_at, (), unsaved=reports.keys() - {*holders})
-        self._note_others(reports)
+        self._record_servers(reports)
 
-    def _note_others(self, reports: Reports[Any]) -> None:
+    def _record_servers(self, reports: Reports[Any]) -> None:
         world = self._world
         run_options = self._run_options
         others = reports.keys() - {world.me, *(run_options.local_workers or ())}
@@ -84,7 +85,7 @@ class RunEnding:
         return bool(self._serving) and not has_result and not self._run_options.should_stop()
 
     def observe(self, report: Report) -> None:
-        """`report` has been shown to the user."""
+        """Record the work or the evaluation in a `report` that was shown to the user."""
         if (fields := report.step_fields) is not None:
             self._history.attendance.add_work(fields["step"], fields.get("flops", {}))
         elif report.kind == "eval":
@@ -107,5 +108,5 @@ class RunEnding:
 
 
 def _result_holders(reports: Reports[Any]) -> list[Peer]:
-    """Those that hold the final model, or have kept a pool's last checkpoint."""
+    """The members that hold the final model, or have kept a pool's last checkpoint."""
     return final_holders(reports) or [peer for peer, report in reports.items() if report.progress.is_kept]

@@ -21,12 +21,12 @@ from shoal.models.weight_files import Stored
 PARTS = 128
 MIN_PART_BYTES = 1 << 12
 MAX_PART_BYTES = 1 << 20
-"""An interruption loses one part for each holder."""
+"""A download is cut into about `PARTS` parts, within these sizes. An interruption loses one part for each holder."""
 
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """Names a vector of bytes."""
+    """The digest and the size that identify a vector of bytes."""
 
     digest: str
     nbytes: NonNegativeInt
@@ -34,28 +34,30 @@ class Item:
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """What a holder offers. `read` returns the bytes of the item with an index, and is called inside a computation."""
+    """The items that a holder offers. `read` returns the bytes of the item with an index, and is called inside a
+    computation."""
 
     items: tuple[Item, ...]
     read: Callable[[int], Tensor | Stored]
 
     @classmethod
     def of(cls, count: int, packed: Callable[[int], Packed]) -> Content:
-        """Of `count` states that do not change. It reads them all, so call it inside a computation."""
+        """The content of `count` immutable states. It reads them all to digest them, so call it inside a
+        computation."""
         items = tuple(Item(_digest(state), state.nbytes) for state in map(packed, range(count)))
         return cls(items, lambda index: packed(index).read())
 
     @classmethod
     def sized(cls, name: str, sizes: Sequence[int]) -> Content:
-        """For timing mode, in which a `name` stands for the values."""
+        """Content without values, for timing mode. `name` takes the place of the digests."""
         items = tuple(Item(f"{name}/{index}", nbytes) for index, nbytes in enumerate(sizes))
         return cls(items, lambda index: torch.empty(sizes[index], dtype=torch.uint8, device="meta"))
 
     def state(self, index: int) -> State:
-        """An item that is a packed state.
+        """The state that is packed in item `index`.
 
         Raises:
-            ValueError: it is not.
+            ValueError: the item is not a packed state.
         """
         raw = self.read(index)
         return unpack(raw.read() if isinstance(raw, Stored) else raw)
@@ -101,7 +103,7 @@ class Download:
         return sum(item.nbytes for item in self.items)
 
     def bytes_of(self, items: Sequence[Item]) -> int:
-        """How much of `items` has arrived."""
+        """The bytes of `items` that have arrived."""
         wanted = {*items}
         return sum(stop - start for item, start, stop in self._arrived if item in wanted)
 
@@ -117,7 +119,7 @@ class Download:
         self.done = self.total - sum(part.stop - part.start for part in self.missing())
 
     def missing(self) -> list[ContentPart]:
-        """In order. Equal items are needed only once."""
+        """The parts that have not arrived, in order. The parts of equal items are listed only once."""
         return [*{self._key(part): part for part in self._parts() if not self.has(part)}.values()]
 
     def keep(self, part: ContentPart, raw: Tensor) -> None:
@@ -140,7 +142,7 @@ class Download:
         return self._key(part) in self._arrived
 
     def record(self, part: ContentPart, sender: Peer) -> None:
-        """`part` has arrived."""
+        """Record that `part` has arrived from `sender`."""
         if not self.has(part):
             self._arrived[self._key(part)] = sender
             self.done += part.stop - part.start
@@ -151,7 +153,8 @@ class Download:
         return Content(self.items, lambda index: packed[index].read())
 
     def damaged_by(self) -> Peer | None:
-        """A sender of a complete item that lacks its digest. Call it inside a computation."""
+        """A member that has sent part of an item whose bytes do not match its digest; None if all match. Call it inside
+        a computation, once the download is complete."""
         for item, packed in zip(self.items, self._packed(), strict=True):
             if self.error is None and _digest(packed) != item.digest:
                 return next((sender for key, sender in self._arrived.items() if key[0] == item), None)

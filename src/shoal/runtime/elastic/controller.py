@@ -45,11 +45,11 @@ from shoal.utils.system import quoted
 from shoal.utils.text import names
 
 MEMBERS_WAIT_S = 24 * 3600.0
-"""How long a run waits for more members: the default lifetime of an invitation."""
+"""The longest time that a run waits for more members: the default lifetime of an invitation."""
 
 
 class Controller(Membership, Generic[HeldT, OrderT]):
-    """One worker's way from each membership epoch to the next."""
+    """Takes one worker from each membership epoch to the next."""
 
     def __init__(self, member: MemberContext, layout: ElasticLayout[HeldT, OrderT]) -> None:
         self._member = member
@@ -58,14 +58,14 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         self._history = member.history
         self._run_options = member.run_options
         self._supply = member.supply
-        self._closing = RunEnding(member)
+        self._ending = RunEnding(member)
         self._clock = RegroupClock(member.world, member.history)
         self._departure = Departure(member, is_sharded=layout.is_sharded)
         self._previous: Decision[OrderT] | None = None
         self._known_epoch = -1
         """The last decision that was carried out, and its epoch."""
         self._announced: object = None
-        """What the user was last told of the roles and the plan."""
+        """The roles and the plan that were last announced to the user."""
         self._lapses = Lapses()
         self._assembled = False
         self._has_served = False
@@ -123,7 +123,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         monitor.decided(decision, reports)
         entry = await layout.move(last, reports, decision, decider)
         self._clock.align()
-        self._closing.adopt_evaluation(reports)
+        self._ending.adopt_evaluation(reports)
         if isinstance(entry, Idle):
             monitor.stop()
             self._lacking = entry.lacking
@@ -135,7 +135,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         if not self._lacking:
             self._waiting_since = None
         self._member.notices.begin(decision.active[0], decision.followers)
-        note = self._news(decision)
+        note = self._unannounced_reason(decision)
         if entry is not None:
             return replace(entry, note=note)
         if note:
@@ -145,14 +145,15 @@ class Controller(Membership, Generic[HeldT, OrderT]):
     async def _end_for_all(
         self, last: Parts | None, reports: Reports[HeldT], decision: Decision[OrderT], decider: Peer
     ) -> None:
-        """Shards are saved together. A replica is saved as its member leaves."""
+        """Stop, because the host has ended the run. The members of a pool save their shards together here, whereas a
+        replica is saved as its member leaves."""
         if self._layout.is_sharded:
             await self._layout.move(last, reports, decision, decider)
         self._history.record_ending(decision.ended_by)
         self._member.note(f"{decision.ended_by} has ended the run for all members", decision.step)
 
     def _stop_supply(self) -> None:
-        """No shards travel during a meeting, which measures the links."""
+        """Stop the transfers of data shards, which would disturb a meeting's measurement of the links."""
         if self._supply is not None:
             self._supply.stop()
 
@@ -191,7 +192,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             serves=run_options.serve,
             keeps=run_options.keep_s > 0,
             is_host=run_options.is_host,
-            ends=self._closing.wishes_to_end(),
+            ends=self._ending.wishes_to_end(),
             min_members=self._member.job.data.min_members,
             runs_shared_code=run_options.runs_shared_code,
         )
@@ -199,19 +200,20 @@ class Controller(Membership, Generic[HeldT, OrderT]):
 
     @property
     def _has_last_evaluation(self) -> bool:
-        """A pool's model is final with its last step, whereas replicas must first agree on it."""
+        """Whether this member's evaluation can be that of the final model. A pool's model is final with its last step,
+        whereas replicas must first agree on it."""
         is_last = self._layout.is_sharded and self._history.is_at_end
         return is_last or self._history.has_final_model or self._run_options.is_kept
 
     def _learn_from(self, reports: Reports[HeldT]) -> None:
         history = self._history
-        self._closing.learn_from(reports)
+        self._ending.learn_from(reports)
         history.record_best(agreed_best(reports))
         wishes = {peer: report.wishes for peer, report in reports.items()}
         history.record_code_owners(peer for peer, each in wishes.items() if each.runs_shared_code and not each.leaving)
         self._assembled = have_assembled(reports)
 
-    def _news(self, decision: Decision[OrderT]) -> str:
+    def _unannounced_reason(self, decision: Decision[OrderT]) -> str:
         """The reason of `decision`, unless the user has heard it or nobody will train."""
         outline = self._outline(decision), self._world.members.bypassed
         if outline == self._announced or self._lacking or self._history.has_final_model:
@@ -233,10 +235,10 @@ class Controller(Membership, Generic[HeldT, OrderT]):
                 await self._clock.regroup(notice.clock)
             if notice.report is not None:
                 self._run_options.tell(self._with_own_traffic(notice.report))
-                self._closing.observe(notice.report)
+                self._ending.observe(notice.report)
                 if self._supply is not None and (fields := notice.report.step_fields) is not None:
                     self._supply.advance(fields["step"])
-            fetches_result = notice.over and not self._layout.is_sharded and self._closing.can_fetch_result
+            fetches_result = notice.over and not self._layout.is_sharded and self._ending.can_fetch_result
             await self._layout.follow(last, replace(notice, over=False) if fetches_result else notice)
             if notice.clock is not None:
                 self._layout.leave(None, over=notice.over)
@@ -279,17 +281,18 @@ class Controller(Membership, Generic[HeldT, OrderT]):
                 return await self._clock.await_change(self._run_options.should_stop)
 
     async def _ask_for_epoch(self) -> bool:
-        """False if none is agreed in time."""
+        """Ask for an epoch that sends the final model to the members on standby. Returns False if none is agreed in
+        time."""
         world = self._world
         deadline = world.now() + self._member.job.run.wait_deadline
         self._member.monitor.renew("members on standby lack the final model")
         return await self._clock.await_change(lambda: world.now() > deadline)
 
     async def postpones_end(self) -> bool:
-        if not self._closing.expects_others:
+        if not self._ending.expects_others:
             return False
         self._member.show_wait("looking for the other members, which may have finished the run")
-        return await self._clock.await_change(lambda: not self._closing.expects_others)
+        return await self._clock.await_change(lambda: not self._ending.expects_others)
 
     def _begin_waiting(self) -> None:
         if self._waiting_since is None:
@@ -312,7 +315,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         return await self._clock.await_change(stopped)
 
     def _advice(self) -> str:
-        """How to go on with the present members, if a run with private data can."""
+        """A hint on how to continue with only the present members, if a run with private data can; otherwise empty."""
         job = self._member.job
         folder = self._run_options.folder
         count = len(self._world.peers)
@@ -325,7 +328,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
     def _poll(self) -> None:
         self._warn_host()
         self._departure.depart_if_asked()
-        self._closing.poll()
+        self._ending.poll()
         self._layout.poll()
 
     def _warn_host(self) -> None:
@@ -350,7 +353,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         elif self._is_training:
             self._warn_host()
             self._departure.hand_over_if_asked()
-            self._closing.poll()
+            self._ending.poll()
             self._layout.poll()
         before = self._world.members
         members = await self._clock.regroup(self._clock.now)
@@ -375,7 +378,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
 
     def reported(self, report: Report) -> None:
         self._layout.reported(report)
-        self._closing.observe(report)
+        self._ending.observe(report)
         if report.kind == "serving":  # no step is overdue any more
             self._member.monitor.stop()
         if report.kind in self._layout.forwarded:
@@ -437,7 +440,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
 
     async def recover(self, last: Parts | None, error: PeerError) -> None:
         self._is_training = False
-        self._closing.failed()
+        self._ending.record_failure()
         if error.peer != self._world.me:
             self._lapses.blame(error.peer)
         if not isinstance(error, PeerLost):

@@ -22,7 +22,7 @@ OrderT = TypeVar("OrderT")
 
 
 class Role(StrEnum):
-    """What a member does in an epoch."""
+    """A member's job in an epoch."""
 
     WORKER = "worker"
     """It computes samples."""
@@ -42,7 +42,7 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, kw_only=True)
 class Decision(Generic[OrderT]):
-    """What the members do in one epoch.
+    """The members' roles and plan for one epoch.
 
     Args:
         roles: of all members, in their order.
@@ -78,7 +78,7 @@ class Decision(Generic[OrderT]):
 
 
 class LayoutRules(ABC, Generic[HeldT, OrderT]):
-    """The part of a layout that decides. It has no `World`, and its answers depend only on its arguments.
+    """The decision logic of a layout. It has no `World`, and its answers depend only on its arguments.
 
     Args:
         shared_code: as in `RunOptions`.
@@ -87,7 +87,7 @@ class LayoutRules(ABC, Generic[HeldT, OrderT]):
     is_slow = False
     """Whether `choose` may take seconds."""
     block_order: BlockOrder | None = None
-    """Set if the members exchange the shards of a corpus."""
+    """The order of the data blocks; None unless the members exchange the shards of a corpus."""
 
     def __init__(self, job: Job, shared_code: Sequence[str] = ()) -> None:
         self.job = job
@@ -99,7 +99,8 @@ class LayoutRules(ABC, Generic[HeldT, OrderT]):
 
     @abstractmethod
     def outline(self, order: OrderT) -> object:
-        """What a user would notice of `order`. A decision with the same roles and outline as the last is no news."""
+        """The aspects of `order` that a user would notice. A decision with the same roles and outline as the last is
+        not announced."""
 
     @abstractmethod
     def missing_shards(self, reports: Reports[HeldT], decision: Decision[OrderT], order: BlockOrder) -> str:
@@ -138,7 +139,8 @@ def decide(
 
 
 def _with_departures(reports: Reports[HeldT], *, is_ended: bool) -> Reports[HeldT]:
-    """All members leave a run that the host ends. Those that do not serve also leave once a kept result is theirs."""
+    """`reports`, with further members marked as leaving: all of them if the host ends the run, and those that do not
+    serve once a member has brought a kept result."""
     is_kept = any(report.progress.is_kept for report in reports.values())
     return {
         peer: replace(report, wishes=replace(report.wishes, leaving=True))
@@ -153,6 +155,7 @@ def bypass_reason(peers: Collection[Peer]) -> str:
 
 
 def _missing_code(reports: Reports[Any], code: Sequence[str]) -> str:
+    """Why the run cannot train if no member that stays runs its shared `code`; otherwise empty."""
     present = staying(reports)
     if not code or not present or any(reports[peer].wishes.runs_shared_code for peer in present):
         return ""

@@ -18,7 +18,7 @@ GRACE_SHARE = 1 / 3
 
 
 class Departure:
-    """One member's way out. `is_sharded` is as in `ElasticLayout`."""
+    """One member's departure from the run. `is_sharded` is as in `ElasticLayout`."""
 
     def __init__(self, member: MemberContext, *, is_sharded: bool) -> None:
         self._member = member
@@ -30,13 +30,13 @@ class Departure:
         self._has_departed = False
 
     def wishes_to_leave(self) -> bool:
-        """For this member's report."""
+        """Whether this member's report should say that it is leaving."""
         if self._is_sharded and self._should_stop():
             self._is_leaving = True
         return self._is_leaving
 
     def dismiss(self) -> None:
-        """The decision has this member leave."""
+        """Record that the epoch's decision tells this member to leave."""
         self._is_leaving = True
 
     def hand_over_if_asked(self) -> None:
@@ -50,7 +50,7 @@ class Departure:
             self._depart()
 
     def dropped(self) -> None:
-        """As in `Membership`."""
+        """As `Membership.dropped`. A replica that has been asked to stop departs now."""
         if self._should_stop() and not self._is_sharded:
             self._depart()
 
@@ -61,7 +61,7 @@ class Departure:
 
     @contextmanager
     def watching(self) -> Generator[None]:
-        """Entered for each attempt."""
+        """A context for each attempt, which is aborted if a stopped replica cannot leave in time."""
         leaves_in_time = self._member.run_options.local_workers is not None and not self._is_sharded
         task = self._world.spawn(self._leave_in_time(), "leaving") if leaves_in_time else None
         try:

@@ -1,4 +1,5 @@
-"""What the monitor asks a layout about an epoch: what its decision has assumed, and what another one would gain."""
+"""A layout's predictions for an epoch, which the monitor uses: what the decision has assumed, and what a new one would
+gain."""
 
 from __future__ import annotations
 
@@ -43,7 +44,7 @@ class EpochForecast(ABC):
     dispensable: tuple[Peer, ...] = ()
 
     def seconds(self, steps: float) -> float:
-        """The time for so many of the job's `steps`."""
+        """The predicted time for this number of the job's `steps`."""
         return steps * self.step_s / self.stride
 
     @abstractmethod
@@ -56,5 +57,5 @@ class EpochForecast(ABC):
         """How many times faster the run could be on links that are `factor` times as fast."""
 
     def slack_s(self) -> float:
-        """For how long this member, as a spare, may compute without delaying a step."""
+        """The time that this member, as a spare, may compute without delaying a step."""
         return 0.0

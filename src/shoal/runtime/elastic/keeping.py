@@ -26,7 +26,7 @@ TakePart = Callable[[RunOptions, History], Awaitable[Outcome]]
 
 
 class ResultKeeper:
-    """One worker after its run.
+    """Keeps a worker in a finished run until the host has received the result.
 
     Args:
         take_part: runs the worker from loading its model to its outcome, and keeps no reference to that model.
@@ -42,7 +42,8 @@ class ResultKeeper:
         self._deadline = world.now() + run_options.keep_s
 
     async def keep(self, outcome: Outcome) -> Outcome:
-        """Stay while the result is owed to somebody. Returns the run's `outcome`, with those who still lack it."""
+        """Stay in the run until the host has the result, or until this member gives up. Returns `outcome`, with the
+        members that still lack the result."""
         world = self._world
         if not world.open or outcome.stopped or outcome.checkpoint is None or self._run_options.should_stop():
             return outcome
@@ -90,7 +91,8 @@ class ResultKeeper:
             clock += 1
 
     async def _await_meeting(self) -> bool:
-        """False if this member gives up first, or hears that the host has the result."""
+        """Wait until a member needs the result or begins a meeting. Returns False if this member gives up first, or
+        hears that the host has the result."""
         world = self._world
         finished_with = world.members
         while world.me in (await world.regroup(world.members.since)).peers:
@@ -113,6 +115,7 @@ class ResultKeeper:
         return False
 
     async def _hand_over(self) -> None:
+        """Resume from the last checkpoint and finish the run again, which gives the present members the result."""
         lacking = self._lacking
         history = History(self._world, self._job)
         history.attendance.merge(self._history.attendance)
@@ -125,7 +128,7 @@ class ResultKeeper:
             is_kept=True,
             serve=False,
             mailbox=None,
-            tell=self._tell_waits,
+            tell=self._show_waits,
             show_activity=lambda activity: None,
         )
         await self._take_part(run_options, history)
@@ -133,8 +136,8 @@ class ResultKeeper:
         if received := lacking & {*history.attendance.complete}:
             self._note(f"the final model has reached {names(sorted(received))}")
 
-    def _tell_waits(self, report: Report) -> None:
-        """The user has seen everything else when the run finished."""
+    def _show_waits(self, report: Report) -> None:
+        """Show only waits and failed saves. The user has seen the other reports when the run first finished."""
         if report.kind in ("waiting", "unsaved"):
             self._run_options.tell(report)
 

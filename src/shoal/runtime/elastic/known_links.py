@@ -12,13 +12,15 @@ from shoal.runtime.elastic.reports import MemberLinks, Reports
 
 CONNECTING_S = 2.0
 POLL_S = 0.02
-"""For how long a joiner waits for connections to measure, and how often it looks."""
+"""The time that a joiner waits for connections to measure, and the interval at which it checks."""
 
 
 class KnownLinks:
-    """Args:
-    local_workers: those of this member's machine.
-    measures: whether decisions depend on the links.
+    """The measured links of one member, and its requests for new measurements.
+
+    Args:
+        local_workers: the workers on this member's machine.
+        measures: whether decisions depend on the links.
     """
 
     def __init__(self, world: World, local_workers: Collection[Peer], *, measures: bool) -> None:
@@ -33,7 +35,7 @@ class KnownLinks:
         """Whether this member wants all links measured when the next epoch begins."""
         self.measured_at = 0.0
         self.measuring_s = 0.0
-        """For how long the last measurement has held training up."""
+        """The time for which the last measurement has delayed training."""
 
     @property
     def machine(self) -> str:
@@ -44,11 +46,11 @@ class KnownLinks:
         world = self._world
         if self.measures and world.me == self.machine:
             if not world.founder:
-                await self._connections()
+                await self._await_connections()
             others = [peer for peer in world.present if peer not in self._local_workers]
             self._survey = await survey(world, self.pings, others)
 
-    async def _connections(self) -> None:
+    async def _await_connections(self) -> None:
         """Wait briefly for the connections to the members, unless loading has left time for them."""
         world = self._world
         deadline = world.now() + CONNECTING_S
@@ -64,12 +66,12 @@ class KnownLinks:
         self.is_outdated = self.measures
 
     def latest(self) -> MemberLinks:
-        """As they are known."""
+        """The current latencies and bandwidths, and the distrusted members."""
         near = {peer: (link.latency_s, link.bandwidth_bytes_per_s) for peer, link in self._meter.links().items()}
         return MemberLinks(near=near, distrusted=tuple(sorted(self._distrusted & near.keys())))
 
     def report(self) -> MemberLinks:
-        """`latest`, and which of them this member wants measured."""
+        """The `latest` links, with this member's survey and its requests for measurements."""
         unmeasured = tuple(self._meter.unmeasured()) if self.measures else ()
         known = self.latest()
         if self._world.members.bypassed:
@@ -95,6 +97,6 @@ class KnownLinks:
         return True
 
     def measured(self, began: float) -> None:
-        """The members have agreed on their links, which has held training up since `began`."""
+        """Record a measurement that has delayed training since the time `began`."""
         self.measured_at = self._world.now()
         self.measuring_s = self.measured_at - began

@@ -1,4 +1,4 @@
-"""How often the members of an elastic run have recently lost each other, as a forecast of how long they will stay.
+"""Predicts how often members will fail, from their recent *lapses*: the times at which they lost each other.
 
 Neither end of a broken link knows which of them is at fault, so each member records the disappearances of all others.
 A group is as steady as it seems to its best-placed member. One failure predicts nothing, and several predict nothing
@@ -13,17 +13,17 @@ from collections.abc import Collection, Mapping
 from shoal.core.world import Members, Peer
 
 Intervals = Mapping[Peer, Mapping[Peer, float]]
-"""Member → another one that it keeps losing → the mean seconds from one loss to the next."""
+"""Member → another one that it keeps losing → the mean seconds between two lapses."""
 RECENT = 4
-"""The losses of a member that count."""
+"""The number of a member's latest lapses that are remembered."""
 STEADY_INTERVALS = 3.0
-"""A member is steady again when it has not been lost for this many intervals."""
+"""A member is steady again after this many of its mean intervals without a lapse."""
 REVIEW_INTERVALS = 3.5
-"""By then the other members think so too."""
+"""The mean intervals after which a steady member is readmitted. By then the other members also find it steady."""
 
 
 class Lapses:
-    """One member's record, over all epochs."""
+    """The times at which one member has lost each of the others, over all epochs."""
 
     def __init__(self) -> None:
         self._present = set[Peer]()
@@ -32,7 +32,8 @@ class Lapses:
         self._reported: dict[Peer, float] = {}
 
     def blame(self, peer: Peer) -> None:
-        """An attempt has failed because of `peer`. That is a loss even if it is back when the next epoch begins."""
+        """Record that `peer` has made an attempt fail. That is a lapse even if it is back when the next epoch
+        begins."""
         self._blamed.add(peer)
 
     def report(self, members: Members, now: float) -> dict[Peer, float]:
@@ -63,7 +64,7 @@ class Lapses:
 
 
 def lapses_per_s(intervals: Intervals, group: Collection[Peer]) -> float:
-    """How often `group` is expected to lose a member."""
+    """The expected rate at which `group` loses a member."""
     if not any(intervals.values()):
         return 0.0
 

@@ -1,4 +1,4 @@
-"""How the members of an elastic run hold the model: what the controller leaves to a layout.
+"""The interface between the controller of an elastic run and its *layout*, which holds and moves the training state.
 
 There are two. `replicas` continue in place after a failure, and `stages` roll back to the latest whole state.
 """
@@ -41,7 +41,7 @@ def is_pooled(job: Job) -> bool:
 
 @dataclass(slots=True, kw_only=True)
 class MemberContext:
-    """What the controller of one worker shares with its layout.
+    """The objects that one worker's controller shares with its layout.
 
     Args:
         plan: the run's initial plan.
@@ -74,7 +74,7 @@ class MemberContext:
 
 @dataclass(frozen=True, slots=True)
 class Idle:
-    """No member trains in this epoch.
+    """An epoch in which no member trains.
 
     Args:
         lacking: as in `Decision`.
@@ -96,13 +96,13 @@ class ElasticLayout(ABC, Generic[HeldT, OrderT]):
     held_type: type[HeldT]
     order_type: type[OrderT]
     rules: LayoutRules[HeldT, OrderT]
-    """Known after `prepare`."""
+    """The layout's decision logic, which `prepare` sets at the latest."""
     is_sharded = False
     """Whether a worker may hold state that no other has, so that it must hand it over before it leaves."""
     meeting_deadline_s: float | None = None
-    """For a report or a decision; by default ``run.wait_deadline``."""
+    """The deadline for a report or a decision; by default ``run.wait_deadline``."""
     forwarded: tuple[Kind, ...] = ("step", "eval", "sample")
-    """The leader's reports that the members without steps are sent."""
+    """The kinds of the leader's reports that are forwarded to the members without steps."""
 
     def __init__(self, member: MemberContext) -> None:
         self._member = member
@@ -126,7 +126,8 @@ class ElasticLayout(ABC, Generic[HeldT, OrderT]):
         return ""
 
     def addendum(self, reports: Reports[HeldT]) -> HeldT | None:
-        """What `report` has left out, if these `reports` show that it is needed; then all members return something."""
+        """The state that `report` has left out, if these `reports` show that it is needed; otherwise None. Either all
+        members have an addendum, or none."""
         return None
 
     def completed(self, reports: Reports[HeldT], addenda: Reports[HeldT]) -> Reports[HeldT]:
@@ -147,10 +148,11 @@ class ElasticLayout(ABC, Generic[HeldT, OrderT]):
 
     @abstractmethod
     def forecast(self, reports: Reports[HeldT], decision: Decision[OrderT]) -> EpochForecast | None:
-        """For the epoch that `move` has begun; None if neither speeds nor links could change `decision`."""
+        """The predictions for the epoch that `move` has begun; None if neither speeds nor links could change
+        `decision`."""
 
     def bypassed(self) -> None:
-        """An epoch begins that bypasses this member."""
+        """Called at the beginning of an epoch that bypasses this member."""
 
     @abstractmethod
     async def follow(self, last: Parts | None, notice: LeaderNotice) -> None:
@@ -182,7 +184,7 @@ class ElasticLayout(ABC, Generic[HeldT, OrderT]):
 
     @abstractmethod
     def leave(self, parts: Parts | None, *, over: bool) -> None:
-        """The epoch has ended without a failure. `parts` is None if this member has taken no steps in it."""
+        """Called when an epoch ends without a failure. `parts` is None if this member has taken no steps in it."""
 
     def may_repeat(self, error: PeerError) -> bool:
         return False

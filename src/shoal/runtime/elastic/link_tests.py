@@ -1,4 +1,4 @@
-"""Short tests of a member's links, which run beside training: whether a link has stalled, is slow, or is faster."""
+"""Short tests during training of whether a member's link has stalled, or has become slower or faster."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from shoal.runtime.elastic.reports import UNMEASURED_LINK
 
 PING_S = 0.1
 MAX_PING_BYTES = 1 << 18
-"""A burst should take `PING_S`."""
+"""A test burst is sized to take `PING_S`, but has at most `MAX_PING_BYTES`."""
 LONG_PING_S = 0.4
-"""One that may show a link to be faster takes this long, since a shorter time would be lost in the jitter."""
+"""The duration of a burst that tests for a faster link. A shorter one would be lost in the jitter."""
 CHANGED = 2.0
-"""A link has changed if a burst takes this many times as long as expected, or as short."""
+"""A link has changed if a burst's time differs from the expected one by this factor."""
 
 
 class LinkTests:
@@ -29,9 +29,9 @@ class LinkTests:
         self.near: Mapping[Peer, tuple[float, float]] = {}
         """This member's `MemberLinks.near`."""
         self.inbound: Mapping[Peer, tuple[float, float]] = {}
-        """The same for the links towards it."""
+        """Peer → the latency and the bandwidth of its link to this member."""
         self.was_slow = False
-        """Set by `first_stalled` if a link has answered late."""
+        """Whether a link has answered late in `first_stalled`. The monitor resets it."""
 
     def seconds(self, peer: Peer, nbytes: float) -> float:
         """The expected time of a round trip that carries `nbytes`."""
@@ -73,7 +73,7 @@ class LinkTests:
                     return True
         return False
 
-    async def recovery(self, peer: Peer, *, within: float, patience: float, pause_s: float) -> None:
+    async def await_recovery(self, peer: Peer, *, within: float, patience: float, pause_s: float) -> None:
         """Wait until an echo of `peer` is as quick as it was, but at most for the time of `patience` echoes."""
         world = self._world
         began = world.now()

@@ -27,13 +27,14 @@ from shoal.runtime.elastic.reports import MemberLinks
 BURST = "link-burst"
 ACK = "link-ack"
 BURST_BYTES = (1, 1 << 16, 1 << 18, 1 << 20, 1 << 22)
-"""The first one gives the round-trip time."""
+"""The sizes of the bursts. The first one gives the round-trip time."""
 SMALL_BURST_BYTES = (1 << 9, 1 << 11, 1 << 13, 1 << 15)
-"""Tried before the others on a link that may have become very slow."""
+"""The sizes that are tried first on a link that may have become very slow."""
 LONG_ENOUGH_S = 0.25
 """The least duration of a burst that is timed."""
 LONG_ENOUGH_ROUND_TRIPS = 6
-"""The same in round trips, a few of which pass in slow start on any new connection, whatever its bandwidth."""
+"""The least duration in round trips, a few of which pass in slow start on any new connection, whatever its
+bandwidth."""
 NOISE = 1.1
 MOST_SHARING = 4.0
 """A link that has slowed by a factor between these may only have carried the last epoch's traffic too. It is timed
@@ -44,7 +45,7 @@ PARTNERS = 2
 BUSY = 1.5
 """A surveyed bandwidth that is lower than its sender has assumed, by this factor, may be a share of a busy uplink."""
 ASSUMED_BYTES_PER_S = 2.5e6
-"""Before any measurement: a home uplink of 20 Mbit/s."""
+"""The bandwidth that is assumed before any measurement: a home uplink of 20 Mbit/s."""
 SURVEY_ECHO_S = 1.0
 SURVEY_BURST_S = 10.0
 """A survey leaves out a peer that takes longer to answer, such as one that is still loading, or to pass a burst."""
@@ -52,7 +53,7 @@ SURVEY_BURST_S = 10.0
 Survey = Mapping[Peer, tuple[float, float, float]]
 """Peer → the latency in seconds, and the bytes per second to it and from it."""
 Wanted = Mapping[Peer, Collection[Peer]]
-"""Member → those to which it measures its links."""
+"""Member → the members to which it measures its links."""
 
 
 class LinkMeter:
@@ -70,7 +71,7 @@ class LinkMeter:
         return [p for p in successors if p not in self._measured and math.isinf(world.link(p).bandwidth_bytes_per_s)]
 
     async def measure(self, wanted: Wanted, *, again: bool = False) -> None:
-        """A collective call, for links that are new or are measured `again`."""
+        """Measure the `wanted` links, which are new or are measured `again`. All members call this together."""
         world = self._world
         for to, source in _rounds(world.peers, world.me):
             echo = world.spawn(self._echo(source), ACK) if world.me in wanted.get(source, ()) else None
@@ -99,7 +100,7 @@ class LinkMeter:
         self._world.event("link", to=to, latency_s=link.latency_s, bandwidth_bytes_per_s=link.bandwidth_bytes_per_s)
 
     def links(self) -> dict[Peer, Link]:
-        """To each other member."""
+        """The link to each other member. An unknown bandwidth is taken to be the median of the measured ones."""
         world = self._world
         usual = median_high([link.bandwidth_bytes_per_s for link in self._measured.values()] or [ASSUMED_BYTES_PER_S])
         known = {peer: self._measured.get(peer) or world.link(peer) for peer in world.peers if peer != world.me}
@@ -157,7 +158,7 @@ def _rounds(peers: Sequence[Peer], me: Peer) -> list[tuple[Peer, Peer]]:
 
 
 def _rounded(value: float) -> float:
-    """Further digits would only lengthen the reports."""
+    """`value` with three significant digits. More would only lengthen the reports."""
     return float(f"{value:.3g}")
 
 

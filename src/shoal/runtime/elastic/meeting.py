@@ -29,7 +29,7 @@ ROLES = "roles"
 
 
 def digest(decision: Decision[Any] | None) -> str:
-    """Names `decision` in the log."""
+    """A short digest that identifies `decision` in the log."""
     return "" if decision is None else hashlib.sha256(json.dumps(as_object(decision)).encode()).hexdigest()[:12]
 
 

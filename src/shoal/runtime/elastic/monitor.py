@@ -1,4 +1,4 @@
-"""The one judge of whether a new membership epoch would pay, for every layout.
+"""Decides, for every layout, whether a new membership epoch would speed the run up.
 
 Shares, cuts and codecs are fixed for an epoch. The monitor compares what it sees with the epoch's `EpochForecast`:
 
@@ -32,13 +32,13 @@ from shoal.runtime.elastic.stalls import LONGEST_STALL_S, STALL_S, StallLimits, 
 
 PATIENCE = 50
 """An epoch lasts this many times as long as agreeing on it or measuring its links takes, unless something is sudden."""
-MOST_CAUTION = 16
-"""The most by which epochs that change nothing multiply that."""
+MAX_BACKOFF = 16
+"""The largest factor by which epochs that change nothing multiply `PATIENCE`."""
 AGREEMENT_S = 0.15
 AGREEMENT_LATENCIES = 6
 """Agreeing on an epoch takes about `AGREEMENT_S` seconds plus this many link latencies."""
 AGREEMENT_ECHOES = 8
-"""Together with measuring a very slow link, it takes about as long as these echoes."""
+"""Agreeing on an epoch and measuring a very slow link take about as long as this many echoes."""
 SHORTEST_MEASUREMENT_S = 1.0
 
 SPEED_GAIN = 1.1
@@ -56,12 +56,12 @@ RECENT = 4
 SLOW_STEPS = 2
 """The links are measured again if they have delayed this many of the `RECENT` steps."""
 MOST_BURSTS = 3
-"""The links that a member tests while its uplink is full. More bursts would themselves delay the steps."""
+"""The number of links that a member tests while its uplink is full. More bursts would themselves delay the steps."""
 FASTER = 50.0
 LINK_GAIN = 1.25
 """Links are tested for a higher bandwidth if `FASTER` times as much would bring this gain."""
 MOST_TESTERS = 8
-"""More members test their links less often, so that the group as a whole does so as often as these."""
+"""In a larger group each member tests its links less often, so that all together test as often as this many."""
 RUN_SHARE = 0.01
 DONE_SHARE = 0.1
 SHORTEST_STALL_S = 0.5
@@ -73,7 +73,7 @@ HICCUP_S = 15.0
 
 
 class Monitor:
-    """One member's judge, over all epochs.
+    """Watches one member's speed and links over all epochs, and asks for a new epoch when that pays.
 
     Args:
         steps: the length of the run.
@@ -87,11 +87,11 @@ class Monitor:
         self._tests = LinkTests(world, links.pings)
         self._stalls = StallWatch(world, links, self._tests)
         self._task: Task[None] | None = None
-        """Waits for a link to recover, or tests whether it has."""
+        """The background task that waits for a link to recover, or tests whether links have become faster."""
         self._decision: Decision[Any] | None = None
         self._outline: object = None
         self._forecast: EpochForecast | None = None
-        """That of the last epoch in which this member had a role."""
+        """The forecast of the last epoch in which this member had a role."""
         self._is_judging = False
         self._hiccup_s = 0.0
         self._done = 0
@@ -102,10 +102,10 @@ class Monitor:
         self._could_gain: bool | None = None
         self._delayed = deque[bool](maxlen=RECENT)
         self._durations = deque[float](maxlen=SLOW_STEPS)
-        """Of the latest steps, unless a link has delayed them."""
-        self._speed_caution = 1
-        self._link_caution = 1
-        self._alarm_caution = 1
+        """The durations of the latest steps; 0.0 for one that a link has delayed."""
+        self._speed_backoff = 1
+        self._link_backoff = 1
+        self._alarm_backoff = 1
 
     def renew(self, reason: str) -> None:
         """Ask for a new epoch, and log why. The monitor then leaves this one alone."""
@@ -115,7 +115,7 @@ class Monitor:
 
     @contextmanager
     def watching(self) -> Generator[None]:
-        """Entered for each attempt."""
+        """A context for each attempt, in which this member answers the others' pings."""
         try:
             with self.links.pings.answering():
                 yield
@@ -125,21 +125,21 @@ class Monitor:
     # ------------------------------------------------------------------------------------------------- between epochs
 
     def stop(self) -> None:
-        """Nothing more is waited for."""
+        """Stop judging the epoch, and cancel all tests of links."""
         self._is_judging = False
         self._stalls.stop()
         if self._task is not None:
             self._task.cancel()
 
     def meet(self) -> None:
-        """The epoch has ended, and the members wait for each other to begin the next."""
+        """Called when an epoch has ended. It watches for stalled links while the members meet to begin the next."""
         self.stop()
         if self._outline is None and not self._world.founder and len(self._world.peers) > 3:
             self._world.tolerate(HICCUP_S)  # a newcomer leaves it to the others to be less patient
         self._stalls.watch(self._limits_between_epochs)
 
     def decided(self, decision: Decision[Any], reports: Reports[Any]) -> None:
-        """The members move their state for `decision`."""
+        """Called once `decision` is known, before the members move their state."""
         me = self._world.me
         self._decision = decision
         self._done = self._steps if decision.is_complete else decision.step
@@ -148,14 +148,14 @@ class Monitor:
         self.meet()
 
     def begin(self, forecast: EpochForecast | None, outline: object) -> None:
-        """The decision has been carried out.
+        """Start judging an epoch whose decision has been carried out.
 
         Args:
             forecast: None if no other decision is possible for these members.
             outline: equal for decisions that are alike.
         """
         self.stop()
-        self._adapt_caution(is_futile=outline == self._outline)
+        self._update_backoffs(is_futile=outline == self._outline)
         self._outline = outline
         self._forecast = forecast
         self._is_judging = forecast is not None
@@ -171,7 +171,7 @@ class Monitor:
             self._stalls.watch(lambda: self._limits_in_steps(forecast))
 
     def begin_bypassed(self) -> None:
-        """An epoch begins that bypasses this member. It asks for another once that would hardly delay the others."""
+        """Begin an epoch that bypasses this member, and ask for another once that would hardly delay the others."""
         members = self._world.members
         self.stop()
         self._forecast = None
@@ -180,23 +180,23 @@ class Monitor:
         self._decision = None
         self._spawn(self._await_recovery(leader))
 
-    def _adapt_caution(self, *, is_futile: bool) -> None:
+    def _update_backoffs(self, *, is_futile: bool) -> None:
         speed = self.speed
         if speed.has_dropped:
             speed.forget(keep_last=True)
         elif speed.is_overdue:
-            self._alarm_caution *= 2
+            self._alarm_backoff *= 2
         speed.is_overdue = False
-        self._speed_caution = min(MOST_CAUTION, 2 * self._speed_caution) if is_futile else 1
+        self._speed_backoff = min(MAX_BACKOFF, 2 * self._speed_backoff) if is_futile else 1
         if self.links.is_outdated:
-            self._link_caution = min(MOST_CAUTION, 2 * self._link_caution) if is_futile else 1
+            self._link_backoff = min(MAX_BACKOFF, 2 * self._link_backoff) if is_futile else 1
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         self._task = self._world.spawn(work, "monitor")
 
     @property
     def _workers(self) -> tuple[Peer, ...]:
-        """Those of the last decision that are still members."""
+        """The workers of the last decision that are still members."""
         workers = () if self._decision is None else self._decision.with_role(Role.WORKER)
         return tuple(peer for peer in workers if peer in self._world.peers)
 
@@ -212,57 +212,57 @@ class Monitor:
     # --------------------------------------------------------------------------------------------------------- speeds
 
     def after_step(self, done: int, *, waiting_s: float) -> None:
-        """This member has taken a step, in which it has not computed for `waiting_s`."""
+        """Judge speeds and links after a step, in which this member has waited for `waiting_s` instead of computing."""
         now = self._world.now()
         self._durations.append(0.0 if self._tests.was_slow else now - self._stalls.progress_at)
         self._stalls.progress_at = now
         self._done = done
-        if (forecast := self._judged) is not None and forecast.is_provisional and self.speed.samples_per_s:
+        if (forecast := self._active_forecast) is not None and forecast.is_provisional and self.speed.samples_per_s:
             self.renew("this member's speed is known")
         if round(done / (1 if self._forecast is None else self._forecast.stride)) % 3 == 1:
             self.judge_own_speed(done)
-        if (forecast := self._judged) is not None and self._follows_links:
+        if (forecast := self._active_forecast) is not None and self._follows_links:
             self._judge_links(forecast, waiting_s)
         self._tests.was_slow = False
 
     @property
-    def _judged(self) -> EpochForecast | None:
+    def _active_forecast(self) -> EpochForecast | None:
         """The forecast, unless the epoch is about to end."""
         return self._forecast if self._is_judging else None
 
     @property
-    def _compared(self) -> EpochForecast | None:
-        """The same, if this member's own timings count."""
-        forecast = self._judged
+    def _forecast_if_compared(self) -> EpochForecast | None:
+        """The active forecast, if this member's own timings are compared with those of others."""
+        forecast = self._active_forecast
         return forecast if forecast is not None and forecast.is_compared else None
 
     def judge_own_speed(self, done: int) -> None:
-        if self._compared is not None and self.speed.samples_per_s:
+        if self._forecast_if_compared is not None and self.speed.samples_per_s:
             self.judge_speeds(done, {self._world.me: self.speed.samples_per_s})
 
     def judge_speeds(self, done: int, speeds: Mapping[Peer, float]) -> None:
         """Ask for an epoch if these `speeds` have already cost as much as moving, and the rest of the run repays it."""
-        forecast = self._judged
+        forecast = self._active_forecast
         elapsed_s = self._world.now() - self._began
-        if forecast is None or elapsed_s < self._speed_caution * PATIENCE * self._agreement_s:
+        if forecast is None or elapsed_s < self._speed_backoff * PATIENCE * self._agreement_s:
             return
         gain = forecast.gain_with_speeds(speeds)
         lost_share = 1 - 1 / gain
         step_s = max(forecast.seconds(1), elapsed_s / max(1, done - self._first_step))
         saved_s = lost_share * (self._steps - done) * step_s
         is_repaid = saved_s > SUDDEN * self._agreement_s + PAYBACK * forecast.move_s
-        if gain > SPEED_GAIN and is_repaid and lost_share * elapsed_s >= self._speed_caution * forecast.move_s:
+        if gain > SPEED_GAIN and is_repaid and lost_share * elapsed_s >= self._speed_backoff * forecast.move_s:
             self._done = done
             self.renew(f"speeds have changed, so that steps could be {gain:.2f} times as fast")
 
     @contextmanager
     def computing(self, samples: float) -> Generator[None]:
         """Asks for a new epoch if the samples take far too long."""
-        forecast = self._compared
+        forecast = self._forecast_if_compared
         if forecast is None or not samples or not self.speed.samples_per_s:
             yield
             return
-        allowed_s = max(SUDDEN * self.speed.seconds(samples), forecast.step_s) + self._alarm_caution * self._agreement_s
+        allowed_s = max(SUDDEN * self.speed.seconds(samples), forecast.step_s) + self._alarm_backoff * self._agreement_s
         alarm = self._world.spawn(self._alarm(allowed_s + self._hiccup_s), "pace")
         try:
             yield
@@ -281,11 +281,11 @@ class Monitor:
     @property
     def wants_probe(self) -> bool:
         """Whether this member, which has no samples, should time a few."""
-        return self._compared is not None and self._world.now() >= self._probe_at
+        return self._forecast_if_compared is not None and self._world.now() >= self._probe_at
 
     def samples_to_probe(self) -> int:
-        """Those that a spare should compute before its next step; mostly none."""
-        forecast = self._compared
+        """The number of samples that a spare should time before its next step; usually 0."""
+        forecast = self._forecast_if_compared
         if forecast is None or not self.wants_probe or not (slack_s := forecast.slack_s()):
             return 0
         if not self.speed.samples_per_s:
@@ -305,11 +305,11 @@ class Monitor:
         waited_too_long = waiting_s > (1 + OVERDUE_SHARE) * forecast.step_s - forecast.compute_s
         self._delayed.append(self._tests.was_slow and waited_too_long)
         measuring_s = max(SHORTEST_MEASUREMENT_S, links.measuring_s)
-        if sum(self._delayed) >= SLOW_STEPS and now - links.measured_at > (self._link_caution**2 - 1) * measuring_s:
+        if sum(self._delayed) >= SLOW_STEPS and now - links.measured_at > (self._link_backoff**2 - 1) * measuring_s:
             self._measure_again("a link is slower than it was")
             return
-        patience_s = PATIENCE * (measuring_s if self._link_caution > 1 else SHORTEST_MEASUREMENT_S)
-        interval_s = self._link_caution * patience_s * max(1.0, len(self._world.peers) / MOST_TESTERS)
+        patience_s = PATIENCE * (measuring_s if self._link_backoff > 1 else SHORTEST_MEASUREMENT_S)
+        interval_s = self._link_backoff * patience_s * max(1.0, len(self._world.peers) / MOST_TESTERS)
         is_due = now - max(links.measured_at, self._tested_at) > interval_s
         is_repaid = forecast.seconds(self._steps - self._done) > patience_s
         if is_due and is_repaid and forecast.can_measure and self._tests.near and not self._world.members.bypassed:
@@ -331,7 +331,7 @@ class Monitor:
 
     async def _await_recovery(self, leader: Peer) -> None:
         patience = PATIENCE * AGREEMENT_ECHOES
-        await self._tests.recovery(leader, within=LONGEST_STALL_S, patience=patience, pause_s=STALL_S)
+        await self._tests.await_recovery(leader, within=LONGEST_STALL_S, patience=patience, pause_s=STALL_S)
         self.renew("this member's link answers again")
 
     def _measure_again(self, reason: str) -> None:
@@ -350,14 +350,14 @@ class Monitor:
             if peer not in active:
                 echoes[peer] = self._follower_deadline_s(peer, LONGEST_STALL_S if is_over else stall_s)
             elif peer != me and not is_over:
-                echoes[peer] = self._tests.echo_s(peer) + self._link_caution * affordable_s
+                echoes[peer] = self._tests.echo_s(peer) + self._link_backoff * affordable_s
         usual_s = max(forecast.step_s, min(self._durations, default=0.0))
         successors = sorted((peer for peer in active if peer != me), key=lambda peer: (peer < me, peer))
         return StallLimits(
             overdue_s=(1 + OVERDUE_SHARE) * usual_s + OVERDUE_S,
             workers=self._workers,
             bursts=tuple(successors[:MOST_BURSTS] if forecast.flows > 1 else successors),
-            burst_s=self._link_caution * stall_s if forecast.can_abort else LONGEST_STALL_S * self._link_caution,
+            burst_s=self._link_backoff * stall_s if forecast.can_abort else LONGEST_STALL_S * self._link_backoff,
             queued_bytes=forecast.queued_bytes,
             flows=forecast.flows,
             echoes=echoes,
@@ -367,7 +367,8 @@ class Monitor:
         )
 
     def _limits_between_epochs(self) -> StallLimits:
-        """Only members without steps are bypassed: others may be waiting for their state, or have the only copy."""
+        """The limits during a meeting. Only members without steps are bypassed: others may be waiting for their state,
+        or have the only copy."""
         members = self._world.members
         if self._decision is None or not self._follows_links or self._done >= self._steps:
             return StallLimits(overdue_s=STALL_S, workers=())
@@ -380,11 +381,11 @@ class Monitor:
         return StallLimits(overdue_s=STALL_S, workers=self._workers, echoes=echoes)
 
     def _follower_deadline_s(self, peer: Peer, stall_s: float) -> float:
-        """Its echo may follow a piece of a transfer."""
-        return self._tests.seconds(peer, MAX_PING_BYTES) + self._link_caution * stall_s
+        """The deadline for a follower's echo, which may be queued behind a piece of a transfer."""
+        return self._tests.seconds(peer, MAX_PING_BYTES) + self._link_backoff * stall_s
 
     def _affordable_s(self, forecast: EpochForecast) -> float:
-        """For how long the run can afford to wait for a stalled link."""
+        """The time that the run can afford to wait for a stalled link."""
         if not forecast.lag:
             return LONGEST_STALL_S
         delivered = max(0, self._done - forecast.lag)

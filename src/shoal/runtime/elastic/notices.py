@@ -23,8 +23,8 @@ SHOWN: tuple[Kind, ...] = ("step", "eval", "sample", "serving")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaderNotice:
-    """A `report` to show, a checkpoint to `save`, the `best` step to share, or that the epoch has ended after `step`
-    at `clock`, perhaps because the run is `over`."""
+    """A message from the leader to the members without steps. It has a `report` to show, a checkpoint to `save`, the
+    `best` step to share, or the `step` and `clock` at which the epoch has ended, perhaps because the run is `over`."""
 
     report: Report | None = None
     save: int | None = None
@@ -35,14 +35,15 @@ class LeaderNotice:
 
 
 class Notices:
-    """One member's end of the notices, over all epochs."""
+    """Sends notices at the leader, and receives them at a follower, over all epochs."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self.begin(world.me, ())
 
     def begin(self, leader: Peer, followers: Sequence[Peer]) -> None:
-        """The world's present epoch begins. A bypassed member learns its true `leader` from the first notice."""
+        """Start the notices of the world's current epoch. A bypassed member learns its true `leader` from the first
+        one."""
         self._leader = leader
         self._members = self._world.members
         self._followers = followers if self._world.me == leader else ()
@@ -52,36 +53,37 @@ class Notices:
         """The step and the time of the epoch's first progress report."""
 
     def tell(self, **notice: Any) -> None:
-        """Does nothing except at the leader."""
+        """Send a notice to the followers in the background. Only the leader sends anything."""
         world = self._world
-        tag = self._next()
+        tag = self._next_tag()
         self._sends = [task for task in self._sends if not task.done()]
         if self._followers:
             body = pack_object(world, notice, counted=False)
             self._sends += [world.spawn(world.send(peer, tag, body), NOTICE) for peer in self._followers]
 
     def forward(self, report: Report, steps: int) -> None:
-        """Tell `report` of a run of so many `steps`, without its fields about the leader itself."""
+        """Send `report` to the followers, without its fields about the leader itself. `steps` is the run's length."""
         fields = {key: value for key, value in report.fields.items() if key not in LOCAL_FIELDS}
         if report.kind == "step":
             fields["left_s"] = self._left_s(fields["step"], steps)
         self.tell(kind=report.kind, fields=fields)
 
     def _left_s(self, done: int, steps: int) -> float | None:
-        """A follower cannot time the steps itself, because notices queue behind a transfer and arrive together."""
+        """The remaining time of the run, if it is known. A follower cannot time the steps itself, because notices queue
+        behind a transfer and arrive together."""
         now = self._world.now()
         self._timed_from = self._timed_from or (done, now)
         first, began = self._timed_from
         return (now - began) / (done - first) * (steps - done) if done > first else None
 
     async def end(self, clock: int, step: int, *, over: bool) -> None:
-        """The epoch has ended when `World.regroup` was given `clock`."""
+        """Tell the followers that the epoch has ended at `clock`, and wait until all notices are sent."""
         self.tell(clock=clock, step=step, over=over)
         for task in self._sends:
             await task
 
     async def next(self, poll: Callable[[], None]) -> LeaderNotice:
-        """`poll` is called about every `POLL_S`."""
+        """Wait for the leader's next notice, and call `poll` about every `POLL_S` meanwhile."""
         notice = await self._receive(poll)
         try:
             kind = notice.get("kind")
@@ -94,7 +96,7 @@ class Notices:
 
     async def _receive(self, poll: Callable[[], None]) -> dict[str, Any]:
         """The leader's next notice. Reports may be hours apart; the roster detects a leader that has failed."""
-        tag = self._next()
+        tag = self._next_tag()
         deadline = self._world.now() + NOTICE_S
         while True:
             poll()
@@ -111,6 +113,6 @@ class Notices:
         self._leader = message.source
         return message
 
-    def _next(self) -> Tag:
+    def _next_tag(self) -> Tag:
         self._count += 1
         return Tag(NOTICE, part=(self._members.epoch, self._count))

@@ -1,4 +1,4 @@
-"""What an elastic run needs from whatever trains a member's replica of the model."""
+"""The interface between an elastic run and the trainer of a member's replica."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Participant(Protocol):
 
     @property
     def parts(self) -> Parts:
-        """For the run loop, which takes the steps."""
+        """The parts with which the run loop takes the steps."""
         ...
 
     @property
@@ -58,7 +58,7 @@ class Participant(Protocol):
         ...
 
     def compute(self, speed: SpeedMeter) -> Compute:
-        """What it reports of its passes."""
+        """The speed and the micro-batch size for this member's report."""
         ...
 
     @property
@@ -80,11 +80,11 @@ class Participant(Protocol):
         ...
 
     def digests(self) -> dict[str, str]:
-        """Name → digest of what all members must share; empty in timing mode."""
+        """Name → digest of each thing that must be equal at all members; empty in timing mode."""
         ...
 
     async def align(self, world: World, digests: Mapping[Peer, Mapping[str, str]], example: Peer) -> bool:
-        """As `align_members`."""
+        """Compare the members' `digests` and align their models with that of `example`, as `align_members` does."""
         ...
 
     def replanned(self, world: World, plan: Plan) -> Participant:

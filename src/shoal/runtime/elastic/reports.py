@@ -1,4 +1,4 @@
-"""What each member of an elastic run tells all others when a membership epoch begins.
+"""The report that each member of an elastic run sends to all others when a membership epoch begins.
 
 The reports are the only input of the epoch's decision. Fields with their default value are not sent.
 """
@@ -67,7 +67,7 @@ class MemberLinks:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberProgress:
-    """How far a member has come.
+    """A member's position in the run: its epoch, evaluations and checkpoints, and whether it has the final model.
 
     Args:
         admitted: it may continue the run without any other member: it founded the run, or has some of its state.
@@ -77,7 +77,7 @@ class MemberProgress:
         unsaved: whether a checkpoint was interrupted.
         has_baseline: it has just evaluated the initial model.
         baseline_batches: the batches of that evaluation which it has done, if it was cut short.
-        best: the latest that it knows.
+        best: the latest record of the best evaluation that it knows.
         lapses: the members that it keeps losing → the mean seconds from one loss to the next.
         assembled: `Wishes.min_members` have been together since it started.
         finished: it holds the final model by itself.
@@ -107,7 +107,7 @@ class MemberProgress:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wishes:
-    """What a member's user wants.
+    """The requests and options of a member's user.
 
     Args:
         leaving: to leave, once the others have what they need of its state.
@@ -130,7 +130,7 @@ class Wishes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Faults:
-    """What a member knows of deltas and updates that exceed their bounds.
+    """A member's findings about deltas and updates that exceed their bounds.
 
     Args:
         is_judge: it has combined others' deltas in the last epoch.
@@ -145,10 +145,10 @@ class Faults:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stock:
-    """What a member has of a sharded corpus.
+    """A member's inventory of a sharded corpus.
 
     Args:
-        blocks: those of which it has all shards.
+        blocks: the blocks of which it has all shards.
         is_origin: it can make the others, from its own files or from the Hub.
         keeps: it also fetches blocks that it does not train on next.
         waited_at: the step for whose blocks it has given up waiting, if it still lacks them.
@@ -218,7 +218,7 @@ def servers(reports: Reports[Any]) -> set[Peer]:
 
 
 def problem_with(report: MemberReport[Any], others: list[Peer]) -> str:
-    """Why no decision can be made from `report`; empty if one can. `others` are the members beside its sender."""
+    """Why no decision can be made from `report`; empty if one can. `others` are all members but its sender."""
     links = report.links
     bandwidths = [links.near.get(other, (0.0, 0.0))[1] for other in others]
     bandwidths += [min(upload, download) for _, upload, download in links.survey.values()]

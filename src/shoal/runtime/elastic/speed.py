@@ -13,12 +13,12 @@ from typing import NamedTuple
 from shoal.cluster.pass_cost import PassCost
 
 RECENT = 9
-"""Steps whose median time counts."""
+"""The number of latest steps whose median time gives the speed."""
 SUDDEN = 3.0
 """A member has slowed down suddenly if a step takes this many times too long."""
 
 
-class _Record(NamedTuple):
+class _Timing(NamedTuple):
     """A timing of `passes` with these samples in all."""
 
     samples: float
@@ -27,12 +27,12 @@ class _Record(NamedTuple):
 
 
 class SpeedMeter:
-    """One member's timings, over all its epochs."""
+    """Estimates one member's speed from its timings, over all epochs."""
 
     def __init__(self) -> None:
-        self._recent = deque[_Record](maxlen=RECENT)
+        self._recent = deque[_Timing](maxlen=RECENT)
         self.pass_cost: PassCost | None = None
-        """None if a pass has no notable fixed cost, or if that has not been measured."""
+        """The cost model of a pass; None if a pass has no notable fixed cost, or if that has not been measured."""
         self.has_compared_sizes = False
         """Whether `pass_cost` has been measured."""
         self.is_overdue = False
@@ -40,7 +40,7 @@ class SpeedMeter:
 
     @property
     def samples_per_s(self) -> float:
-        """In full passes; 0.0 before the first timing."""
+        """The throughput in full micro-batches; 0.0 before the first timing."""
         if not self._recent:
             return 0.0
         times = self._sample_times()
@@ -56,7 +56,7 @@ class SpeedMeter:
 
     @property
     def last_samples(self) -> float:
-        """Those of the last timing."""
+        """The number of samples in the last timing."""
         return self._recent[-1].samples if self._recent else 0.0
 
     def seconds(self, samples: float) -> float:
@@ -65,7 +65,7 @@ class SpeedMeter:
 
     def record(self, samples: float, seconds: float, passes: int = 1) -> None:
         if samples and seconds > 0:
-            self._recent.append(_Record(samples, seconds, passes))
+            self._recent.append(_Timing(samples, seconds, passes))
 
     def forget(self, *, keep_last: bool = False) -> None:
         """Discard the timings so far."""

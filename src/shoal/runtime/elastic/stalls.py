@@ -27,10 +27,10 @@ LONGEST_STALL_S = 30.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StallLimits:
-    """What a member tests if it has waited for `overdue_s`.
+    """The links that a member tests once it has waited for `overdue_s`, and their deadlines.
 
     Args:
-        workers: those of the last decision, in the order in which they may bypass others.
+        workers: the workers of the last decision, in the order in which they may bypass others.
         bursts: the members whose links carry this member's steps.
         burst_s, queued_bytes, flows: as for `LinkTests.first_stalled`.
         echoes: the members that may be bypassed → the deadline of their echo.
@@ -52,7 +52,7 @@ class StallLimits:
 
 
 class StallWatch:
-    """One member's watch for stalled links."""
+    """Tests one member's links whenever a wait is overdue."""
 
     def __init__(self, world: World, links: KnownLinks, tests: LinkTests) -> None:
         self._world = world
@@ -60,10 +60,10 @@ class StallWatch:
         self._tests = tests
         self._tasks: list[Task[None]] = []
         self.progress_at = 0.0
-        """When the wait in progress began."""
+        """The time at which the current wait began."""
 
     def watch(self, limits: Callable[[], StallLimits]) -> None:
-        """From now on, and instead of any earlier watch."""
+        """Start watching with these `limits`, and cancel any earlier watch."""
         self.stop()
         self.progress_at = self._world.now()
         first = limits()
@@ -78,7 +78,8 @@ class StallWatch:
         self._tasks.clear()
 
     async def _watch_reserves(self, limits: Callable[[], StallLimits]) -> None:
-        """A bypass aborts the step in progress, so it waits until the next has just begun."""
+        """Ping the reserves regularly, and bypass those that are silent. A bypass aborts the step in progress, so it
+        waits until the next has just begun."""
         world = self._world
         while True:
             await world.sleep(STALL_S)
@@ -90,7 +91,7 @@ class StallWatch:
                 await world.sleep(current.settling_s)
             await world.sleep(current.settling_s)
             if silent and world.bypass(silent, current.workers):
-                self._note(silent[0])
+                self._record_stall(silent[0])
 
     async def _watch(self, limits: Callable[[], StallLimits]) -> None:
         world = self._world
@@ -119,7 +120,7 @@ class StallWatch:
             echoes.cancel()
         stalled = next((peer for peer in unresponsive if peer in (*limits.bursts, *limits.workers)), stalled)
         if stalled is not None:
-            self._note(stalled)
+            self._record_stall(stalled)
             raise PeerLost(world.me, 0, f"has a stalled link to {stalled}")
 
     async def _unresponsive(self, limits: StallLimits) -> list[Peer]:
@@ -131,11 +132,11 @@ class StallWatch:
             return []
         if world.me == next(peer for peer in limits.workers if peer not in silent):
             if world.bypass(silent, limits.workers):
-                self._note(silent[0])
+                self._record_stall(silent[0])
             elif world.me == limits.workers[0] and len(silent) == 1:  # no other member will try
                 return silent
         return await unresponsive(dict.fromkeys(silent, limits.bypass_s))
 
-    def _note(self, stalled: Peer) -> None:
+    def _record_stall(self, stalled: Peer) -> None:
         self._links.is_outdated = True
         self._world.event("link-stalled", to=stalled)

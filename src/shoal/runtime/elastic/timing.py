@@ -12,10 +12,12 @@ from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.step.trainer import StepHook, Trainer
 
 MEASURED = 2
-"""Full micro-batches of `Probes.measure_alone`. Only the last is timed; the other warms up memory and kernels."""
+"""The number of full micro-batches in `Probes.measure_alone`. Only the last is timed; the other warms up memory and
+kernels."""
 CPU_PROBE_FLOPS = 1e11
 GPU_PROBE_FLOPS = 5e13
-"""A few seconds of computing at most. A micro-batch with more is measured on fewer samples, after a single warm-up."""
+"""The FLOPs of a probe: a few seconds of computing at most. A larger micro-batch is measured on fewer samples, after a
+single warm-up."""
 LONG_PASS_S = 10.0
 """On a CPU, warming up is a small part of a pass that takes this long, unless modules are compiled."""
 NOTABLE = 1.25
@@ -83,7 +85,7 @@ class Probes:
         return await self.measure([max(1, self._quick_size(self._pipeline.micro))])
 
     async def measure_alone(self) -> None:
-        """The first measurement, if no other member waits for it."""
+        """Take the first measurement, while no other member waits for it."""
         if self._pipeline.generates:
             return
         micro = self._pipeline.micro
@@ -91,8 +93,8 @@ class Probes:
         await self._measure_first([micro] * MEASURED if size == micro else [max(1, size)])
 
     async def measure_briefly(self, members: int) -> None:
-        """What is still unknown, while the other `members` wait. The speed is left to the first step if it would take
-        long, and that step can be divided by cost."""
+        """Measure whatever is still unknown, briefly, since the other `members` wait. The speed is left to the first
+        step if it would take long, and that step can be divided by cost."""
         pipeline = self._pipeline
         if pipeline.generates:
             return

@@ -64,19 +64,19 @@ class _PartMove(Move):
 def kinds_of(kind: str) -> tuple[str, ...]:
     """The kinds of all messages of a transfer whose tag has this `kind`."""
     tag = Tag(kind)
-    return kind, *(each(tag).kind for each in (_offers, _requests, receipts_of))
+    return kind, *(each(tag).kind for each in (_offer_tag, _request_tag, receipts_of))
 
 
-def _offers(tag: Tag) -> Tag:
+def _offer_tag(tag: Tag) -> Tag:
     return replace(tag, kind=f"{tag.kind}-offer")
 
 
-def _requests(tag: Tag) -> Tag:
+def _request_tag(tag: Tag) -> Tag:
     return replace(tag, kind=f"{tag.kind}-request")
 
 
 def quickest(holders: Sequence[Peer], receiver: Peer, links: Mapping[Peer, MemberLinks]) -> list[Peer]:
-    """Those of `holders` from which `receiver` should fetch, the best first."""
+    """The `holders` from which `receiver` should fetch, the fastest first."""
     trusted = [peer for peer in holders if peer not in links[receiver].distrusted] or holders
     bandwidths = {peer: links[peer].near.get(receiver, UNMEASURED_LINK)[1] for peer in trusted}
     least = SLOWEST_SHARE * max(bandwidths.values())
@@ -115,11 +115,11 @@ async def serve(
         done = request.done + sum(stop - start for _, start, stop in request.parts[: progress.done])
         on_progress(replace(progress, nbytes=min(done, request.total), total=request.total))
 
-    await world.send(receiver, _offers(tag), pack_object(world, as_object(_Offer(content.items))))
-    while (request := await _receive(world, receiver, _requests(tag), _Request)).parts:
+    await world.send(receiver, _offer_tag(tag), pack_object(world, as_object(_Offer(content.items))))
+    while (request := await _receive(world, receiver, _request_tag(tag), _Request)).parts:
         parts = [ContentPart(*part) for part in request.parts]
         if not all(_is_within(part, content.items) for part in parts):
-            raise BadMessage(receiver, tag.step, f"{_requests(tag).kind}: not a part of the content")
+            raise BadMessage(receiver, tag.step, f"{_request_tag(tag).kind}: not a part of the content")
         moves = _moves(parts, world.me, receiver)
         on_receipt = partial(follow, request)
         await transfer(
@@ -144,12 +144,12 @@ async def fetch(
         PeerError: as `transfer`.
     """
     _discard_earlier(world, tag)
-    offers = {peer: (await _receive(world, peer, _offers(tag), _Offer)).items for peer in holders}
+    offers = {peer: (await _receive(world, peer, _offer_tag(tag), _Offer)).items for peer in holders}
     chosen = max(offers, key=lambda peer: download.bytes_of(offers[peer]))
     try:
         download.begin(offers[chosen])
     except ValueError as error:
-        raise BadMessage(chosen, tag.step, f"{_offers(tag).kind}: {error}") from error
+        raise BadMessage(chosen, tag.step, f"{_offer_tag(tag).kind}: {error}") from error
     fetching = _Fetch(world, download, tag, on_progress, is_shared=len(holders) > 1)
     tasks = [world.spawn(fetching.run(peer, items), tag.kind) for peer, items in offers.items()]
     try:
@@ -218,7 +218,7 @@ class _Fetch:
 
     async def _request(self, holder: Peer, parts: Sequence[ContentPart]) -> None:
         request = _Request(parts=tuple(parts), done=self._download.done, total=self._total)
-        await self._world.send(holder, _requests(self._tag), pack_object(self._world, as_object(request)))
+        await self._world.send(holder, _request_tag(self._tag), pack_object(self._world, as_object(request)))
 
     def _install(self, move: _PartMove, states: Mapping[Peer, State]) -> None:
         ((sender, state),) = states.items()
@@ -244,7 +244,7 @@ def _is_within(part: ContentPart, items: Sequence[Item]) -> bool:
 
 
 async def _receive(world: World, source: Peer, tag: Tag, kind: type[T]) -> T:
-    """Its sender may be reading or writing the whole content first."""
+    """Receive a control message. The deadline is long, because its sender may first read or write the whole content."""
     message = await world.recv(tag, source=source, within=LONG_WAIT_S)
     return validated(source, tag, kind, unpack_object(world, message))
 

@@ -1,4 +1,4 @@
-"""The world as some of its members see it."""
+"""Views of a world that hide some of its members."""
 
 from __future__ import annotations
 

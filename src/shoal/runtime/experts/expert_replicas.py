@@ -38,7 +38,7 @@ class ExpertReplicas(ReplicaLayout):
     _has_valid_experts = False
     """Whether the local experts are valid for this run, unlike those that a joiner has just initialised."""
 
-    async def _take_state(self, world: World, participant: Participant, moves: Transition) -> None:
+    async def _take_state(self, world: World, participant: Participant, transition: Transition) -> None:
         experts = self._member.plan.experts
         folder = self._run_options.folder
         assert experts is not None
@@ -59,20 +59,20 @@ class ExpertReplicas(ReplicaLayout):
             for n, layer in enumerate(experts.layers)
         )
         self._experts = replace(experts, layers=layers)
-        await super()._take_state(world, participant, moves)
+        await super()._take_state(world, participant, transition)
 
     def _resume(self, parts: Parts, meta: Mapping[str, Any]) -> None:
         super()._resume(parts, meta)
         self._has_valid_experts = True
 
-    def _remaining(self, speeds: Mapping[Peer, float]) -> Plan:
-        plan = replace(super()._remaining(speeds), experts=self._experts)
+    def _plan_for_active(self, speeds: Mapping[Peer, float]) -> Plan:
+        plan = replace(super()._plan_for_active(speeds), experts=self._experts)
         homes = {spec: (self._experts.home(name),) for spec in plan.blocks if (name := plan.expert_of(spec))}
         return replace(plan, blocks=tuple(replace(spec, owners=homes.get(spec, spec.owners)) for spec in plan.blocks))
 
-    async def _first_step(self, participant: Participant, moves: Transition) -> int:
+    async def _first_step(self, participant: Participant, transition: Transition) -> int:
         expert_trainer(participant.parts).serve()
-        return await super()._first_step(participant, moves)
+        return await super()._first_step(participant, transition)
 
     async def _gather_holdings(self, local_experts: LocalExperts, done: int) -> dict[Peer, Inventory]:
         members = self._world.members

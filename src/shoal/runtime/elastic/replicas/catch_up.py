@@ -44,12 +44,13 @@ class CatchUp:
         self._downloading = ""
         """The snapshot of which `_download` has parts."""
         self._tasks: list[Task[None]] = []
-        self._present: dict[str, int] = {}
-        """This member's agreed weights as bases, when it last reported and before each of their last rounds."""
+        self._agreed_bases: dict[str, int] = {}
+        """Base name → step, for this member's agreed weights at its last report and before each round that it could
+        undo."""
         self._altered_line = ""
         """A lineage whose agreed weights this member has replaced, so that their version no longer names them."""
         self._period = 1
-        """The latest that this member has trained with, or was to."""
+        """The latest period of streamed deltas that this member has trained with, or was assigned."""
         self._set_back = SetBack()
         self._held_until = 0
 
@@ -57,15 +58,15 @@ class CatchUp:
         """This member's report, with its bases."""
         lag = self._set_back.lag(state.done)
         rounds = () if state.line == self._altered_line else range(state.undoable + 1)
-        self._present = {f"{state.line}/{state.met[0] - k}": state.done - lag - k for k in rounds}
-        state = replace(state, bases=self._present | self._bases.steps(state.done), lag=lag)
+        self._agreed_bases = {f"{state.line}/{state.met[0] - k}": state.done - lag - k for k in rounds}
+        state = replace(state, bases=self._agreed_bases | self._bases.steps(state.done), lag=lag)
         if self._downloading:
             received = self._download.done / max(1, self._download.total)
             return replace(state, snapshot=self._downloading, received=received)
         return replace(state, snapshot=self._bases.snapshot, received=float(bool(self._bases.snapshot)))
 
     def stop(self) -> None:
-        """The epoch has ended."""
+        """Cancel the transfers of snapshots, at the end of an epoch."""
         for task in self._tasks:
             task.cancel()
         self._tasks.clear()
@@ -74,16 +75,18 @@ class CatchUp:
 
     async def keep_agreed(self, participant: Participant, admission: Admission, continuing: Collection[Peer]) -> None:
         """Before the agreed weights change: keep them if they are the base, or if a member with the same is absent."""
-        if not self._present or undoable_rounds(self._world, participant) < 0:  # a hand-over has dropped them
+        if not self._agreed_bases or undoable_rounds(self._world, participant) < 0:  # a hand-over has dropped them
             return
-        is_base = admission.base in self._present
+        is_base = admission.base in self._agreed_bases
         if is_base or not {peer for _, shares in participant.drawn.shares for peer in shares} <= {*continuing}:
-            step = max(self._present.values())
+            step = max(self._agreed_bases.values())
             expires = step + MOST_PERIODS * self._period
-            await self._bases.keep_agreed(participant, [*self._present], step=step, expires=expires, is_needed=is_base)
+            await self._bases.keep_agreed(
+                participant, [*self._agreed_bases], step=step, expires=expires, is_needed=is_base
+            )
 
     def alters(self, line: str) -> None:
-        """The agreed weights of the lineage `line` are about to be replaced."""
+        """Record that the agreed weights of the lineage `line` are about to be replaced."""
         self._altered_line = line
 
     def base(self, admission: Admission) -> Base | None:
@@ -92,8 +95,8 @@ class CatchUp:
     async def begin(
         self, participant: Participant, assignment: Assignment, links: Mapping[Peer, MemberLinks], step: int
     ) -> None:
-        """This member has its state for an epoch that begins at `step`. It sends the snapshot until `stop`, in
-        the part of its uplink that deltas leave free."""
+        """Begin an epoch at `step`, once this member has its state. It sends the snapshot until `stop`, in the part of
+        its uplink that deltas leave free."""
         world = self._world
         admission = assignment.admission
         choice = assignment.choice

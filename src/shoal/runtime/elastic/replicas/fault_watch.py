@@ -16,15 +16,17 @@ from shoal.utils.text import names
 
 
 class FaultWatch:
-    """It lasts over all epochs."""
+    """Reports the members that this one suspects, and sets this member aside if it is found faulty. It lasts over all
+    epochs."""
 
     def __init__(self, member: MemberContext) -> None:
         self._member = member
         self._rounds: Rounds | None = None
-        """Of the epoch in progress, if this member streams deltas in it."""
+        """The algorithm of the current epoch, if this member streams deltas in it."""
         self._is_set_aside = False
         self._silent_until = 0
-        """If the other judges disagree, this one asks for another epoch only when twice the steps are done."""
+        """The step before which this member asks for no further epoch. If the other judges disagree, it asks again only
+        when twice the steps are done."""
 
     def report(self) -> Faults:
         if self._rounds is None or not self._rounds.bounds.is_judge:
@@ -32,7 +34,8 @@ class FaultWatch:
         return Faults(is_judge=True, suspects=self._rounds.bounds.suspects, is_set_aside=self._is_set_aside)
 
     async def decided(self, participant: Participant, reports: Reports[MemberState]) -> None:
-        """If this member is found faulty, it drops its own progress, so that it keeps and saves only sound weights."""
+        """Act on the verdict in `reports`. A faulty member drops its own progress, so that it keeps and saves only
+        sound weights."""
         world = self._member.world
         faulty = faulty_members(reports)
         if {*faulty} - {peer for peer, report in reports.items() if report.faults.is_set_aside}:
@@ -49,7 +52,7 @@ class FaultWatch:
         self._is_set_aside = True
 
     def begin(self, participant: Participant | None, seniority: Sequence[Peer] = ()) -> None:
-        """An epoch begins. `participant` is None if this member takes no steps in it."""
+        """Start watching an epoch. `participant` is None if this member takes no steps in it."""
         self._rounds = None if participant is None else rounds_of(participant.mixing)
         if self._rounds is not None:
             self._rounds.bounds.seniority = seniority

@@ -19,7 +19,8 @@ REMEDY = "check its hardware and settings, then stop it and join again"
 
 
 def faulty_members(reports: Reports[MemberState]) -> list[Peer]:
-    """All workers of the machines that are set aside. Nobody is once there is a final model, so that all can get it."""
+    """All workers of the machines that are set aside. There are none once a final model exists, so that all can get
+    it."""
     if final_holders(reports):
         return []
     verdicts = [report.faults.suspects for report in reports.values() if report.faults.is_judge]

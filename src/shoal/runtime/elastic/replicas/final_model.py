@@ -30,14 +30,14 @@ COPY = Work("copy", lane="update", slow=True)
 
 @dataclass(frozen=True, slots=True)
 class _Done:
-    """A member has finished its part."""
+    """The message by which a member says that it has finished sending or receiving."""
 
 
 class FinalModel:
-    """One member's part in the hand-over. What it has received outlasts a failure of another member.
+    """Sends or receives the final model. A partial download survives the failure of another member.
 
     Args:
-        folder: where that is kept; see `Spool`.
+        folder: where the download is kept; see `Spool`.
     """
 
     def __init__(self, folder: Path | None) -> None:
@@ -51,7 +51,7 @@ class FinalModel:
         links: Mapping[Peer, MemberLinks],
         on_progress: Callable[[TransferProgress], None],
     ) -> None:
-        """Called by all peers of `world`. Those that are not `receivers` have the model."""
+        """Copy the final model to the `receivers` from the other peers of `world`. All peers call this."""
         tag = Tag(FINAL_MODEL, world.members.since, (world.members.epoch,))
         holders = [peer for peer in world.peers if peer not in receivers]
         if world.me in receivers:

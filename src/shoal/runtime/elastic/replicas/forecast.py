@@ -19,14 +19,14 @@ STREAMING_SLACK = 3
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicaForecast(EpochForecast):
-    """`tuner` has made `choice`."""
+    """The forecast for the `choice` that `tuner` has made."""
 
     tuner: Tuner
     choice: Choice
 
     @classmethod
     def of(cls, tuner: Tuner, assignment: Assignment, me: Peer, compute: Compute) -> ReplicaForecast:
-        """For the member `me`, which has reported `compute`."""
+        """The forecast for the member `me`, which has reported `compute`."""
         choice = assignment.choice
         is_compared = len(tuner.speeds) > 1 and me in tuner.speeds
         flows = max(1, len(tuner.by_machine(choice.shares)) - 1) if choice.period else 1

@@ -1,6 +1,6 @@
 """The layout in which every member holds the whole model, so the survivors of a failure go on without rolling back.
 
-Members report their `Lineage`, from which `ReplicaRules` decide and `Recovery` moves the state.
+Members report their `Lineage`, from which `ReplicaRules` decide and `Recovery` transition the state.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from shoal.runtime.elastic.replicas.assignment import Assignment, recovery_of, s
 from shoal.runtime.elastic.replicas.fault_watch import FaultWatch
 from shoal.runtime.elastic.replicas.forecast import ReplicaForecast
 from shoal.runtime.elastic.replicas.lineage import Lineage, abridged, completed
-from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, owed
+from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, must_repeat
 from shoal.runtime.elastic.replicas.recovery import Recovery, Transition
 from shoal.runtime.elastic.replicas.replica_transfer import state_digest
 from shoal.runtime.elastic.replicas.rules import ReplicaRules, states_of, superseded
@@ -56,7 +56,7 @@ LEFT_OUT = (
 
 
 class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
-    """One member's replica.
+    """The layout of a member that holds a replica of the whole model.
 
     Raises:
         UserError: the job uses a feature that cannot survive a failure.
@@ -65,7 +65,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
     held_type = MemberState
     order_type = Assignment
     tunes = True
-    """As for `ReplicaRules`."""
+    """Whether shares and methods follow the measured speeds and links; see `ReplicaRules`."""
 
     def __init__(self, member: MemberContext) -> None:
         super().__init__(member)
@@ -79,7 +79,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         self.rules = self._rules
         self.meeting_world = self._recovery.world
         self._training_world = self._recovery.world
-        """The same without the members that take no steps."""
+        """The `meeting_world` without the members that take no steps."""
         self._is_joiner = not member.world.founder
         """Whether this worker joins a run that already exists."""
         self._restored = False
@@ -154,7 +154,8 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         return replace(common, held=held, compute=compute, progress=progress, faults=self._faults.report())
 
     async def _initial_digest(self, participant: Participant) -> str:
-        """`MemberState.initial`."""
+        """The digest of the untrained buckets, for `MemberState.initial`; empty if the members need not compare
+        them."""
         world = self._world
         can_differ = not (self._adaptive or participant.mixing.traits.replicas_equal)
         if len(world.peers) == 1 or self._history.done or not world.numeric or can_differ:
@@ -180,45 +181,45 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
     ) -> Epoch | None:
         world = self._world
         participant = self._participant(last)
-        moves = self._moves(participant, reports, decision, decider)
-        assignment = moves.assignment
+        transition = self._transition(participant, reports, decision, decider)
+        assignment = transition.assignment
         can_begin = not decision.step and any(report.progress.admitted for report in reports.values())
-        if not moves.plan.lines and world.numeric and not can_begin:
+        if not transition.plan.lines and world.numeric and not can_begin:
             raise NotAdmitted
         await self._faults.decided(participant, reports)
         if lacking := superseded(reports):
             self._prepare_handover(participant, is_superseded=world.me in lacking)
-        await self._compare_jobs(participant, states_of(reports), is_trained=bool(moves.plan.lines))
+        await self._compare_jobs(participant, states_of(reports), is_trained=bool(transition.plan.lines))
         tuner = settled(self._rules.tuner(reports), assignment)
         if world.me in decision.followers:
             self._stand_by(decision.step)
             if decision.roles[world.me] is Role.CATCHING_UP:
-                self._recovery.catch_up(participant, moves)
+                self._recovery.catch_up(participant, transition)
             if self._member.supply is not None:
-                followed = self._drawn(reports, moves, assignment.choice.shares)
+                followed = self._drawn(reports, transition, assignment.choice.shares)
                 self._begin_supply(lambda: followed, reports, decision)
             return None
         self._training_world = among(self.meeting_world, decision.active) if decision.followers else self.meeting_world
-        await self._take_state(among(world, decision.active) if decision.followers else world, participant, moves)
-        plan = self._remaining({peer: each.compute.speed for peer, each in reports.items() if each.compute.speed})
+        await self._take_state(among(world, decision.active) if decision.followers else world, participant, transition)
+        plan = self._plan_for_active({peer: each.compute.speed for peer, each in reports.items() if each.compute.speed})
         if self.tunes:
             plan = tuner.planned(plan, assignment.choice)
             self._log_choice(tuner, decision, plan)
         participant = participant.replanned(self._training_world, plan)
         self._faults.begin(participant, assignment.seniority)
-        drawn = self._drawn(reports, moves, {route.name: route.share for route in plan.routes})
+        drawn = self._drawn(reports, transition, {route.name: route.share for route in plan.routes})
         participant.draw(drawn, tuner.speeds_with(assignment.choice.shares) if self.tunes else {})
-        first_step = await self._first_step(participant, moves)
+        first_step = await self._first_step(participant, transition)
         # This comes last, because a joiner may be interrupted until now.
-        self._lineage.start(world.members, moves.step, moves.plan, local=moves.is_local)
-        self._arrive_at(moves.step, finished=bool(final_holders(reports)))
+        self._lineage.start(world.members, transition.step, transition.plan, local=transition.is_local)
+        self._move_history_to(transition.step, finished=bool(final_holders(reports)))
         self._begin_supply(lambda: participant.drawn, reports, decision)
-        epoch = self._epoch(participant.parts, plan, reports, decision, moves)
-        fields: EpochFields = {} if last is None else {"kept": dict(moves.plan.kept), **self._repeated_samples()}
+        epoch = self._epoch(participant.parts, plan, reports, decision, transition)
+        fields: EpochFields = {} if last is None else {"kept": dict(transition.plan.kept), **self._repeated_samples()}
         return replace(epoch, first_step=first_step, fields=fields)
 
-    def _drawn(self, reports: Reports[MemberState], moves: Transition, shares: Mapping[Peer, int]) -> Drawn:
-        return self._rules.drawn(reports, moves.plan, moves.step, shares, moves.assignment.choice.stride)
+    def _drawn(self, reports: Reports[MemberState], transition: Transition, shares: Mapping[Peer, int]) -> Drawn:
+        return self._rules.drawn(reports, transition.plan, transition.step, shares, transition.assignment.choice.stride)
 
     def _begin_supply(
         self, drawn: Callable[[], Drawn], reports: Reports[MemberState], decision: Decision[Assignment]
@@ -226,7 +227,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         if (supply := self._member.supply) is not None and not decision.is_complete:
             supply.begin(drawn, reports, decision, waiting=self._rules.without_data(reports))
 
-    def _moves(
+    def _transition(
         self, participant: Participant, reports: Reports[MemberState], decision: Decision[Assignment], decider: Peer
     ) -> Transition:
         assignment = decision.order
@@ -261,18 +262,18 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         if aligns and await participant.align(world, digests, example):
             self._lineage.outdate_digests()
 
-    async def _take_state(self, world: World, participant: Participant, moves: Transition) -> None:
-        is_promoted = world.me in moves.assignment.promoted and self._lineage.is_new
-        if is_promoted or (world.me in moves.plan.late and moves.step):
+    async def _take_state(self, world: World, participant: Participant, transition: Transition) -> None:
+        is_promoted = world.me in transition.assignment.promoted and self._lineage.is_new
+        if is_promoted or (world.me in transition.plan.late and transition.step):
             self._is_joiner = True  # its initial model is overwritten, so it can no longer begin the run
-        await self._recovery.take_state(world, participant, moves)
+        await self._recovery.take_state(world, participant, transition)
 
-    def _remaining(self, speeds: Mapping[Peer, float]) -> Plan:
+    def _plan_for_active(self, speeds: Mapping[Peer, float]) -> Plan:
         """The plan for the members that take steps."""
         return remaining(self._member.plan, self._training_world.members, partial(by_speed, speeds=speeds))
 
-    async def _first_step(self, participant: Participant, moves: Transition) -> int:
-        return await self._recovery.first_step(self._training_world, participant, moves)
+    async def _first_step(self, participant: Participant, transition: Transition) -> int:
+        return await self._recovery.first_step(self._training_world, participant, transition)
 
     def forecast(self, reports: Reports[MemberState], decision: Decision[Assignment]) -> ReplicaForecast | None:
         assert decision.order is not None
@@ -291,7 +292,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         standby = decision.followers
         self._world.event("synchronisation", step=decision.step, step_s=choice.step_s, standby=standby, **fields)
 
-    def _arrive_at(self, step: int, *, finished: bool) -> None:
+    def _move_history_to(self, step: int, *, finished: bool) -> None:
         history = self._history
         history.move_to(step)
         self._restored = self._restored and len(self._world.peers) == 1
@@ -301,35 +302,46 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
             history.outdate_evaluation()
 
     def _epoch(
-        self, parts: Parts, plan: Plan, reports: Reports[MemberState], decision: Decision[Assignment], moves: Transition
+        self,
+        parts: Parts,
+        plan: Plan,
+        reports: Reports[MemberState],
+        decision: Decision[Assignment],
+        transition: Transition,
     ) -> Epoch:
         finished = self._history.has_final_model
-        progress = {peer: reports[peer].progress for peer in moves.states}
+        progress = {peer: reports[peer].progress for peer in transition.states}
         # A member that returns from an earlier lineage is behind, and owes nothing.
-        lines = {state.line for state in moves.states.values() if state.line != NEW and state.done == moves.step}
-        sides = [[peer for peer, state in moves.states.items() if state.line == line] for line in lines]
-        unreported = {peer for peer, state in moves.states.items() if state.done == moves.step > progress[peer].seen_to}
+        lines = {
+            state.line for state in transition.states.values() if state.line != NEW and state.done == transition.step
+        }
+        sides = [[peer for peer, state in transition.states.items() if state.line == line] for line in lines]
+        unreported = {
+            peer for peer, state in transition.states.items() if state.done == transition.step > progress[peer].seen_to
+        }
         baseline_from = max(each.baseline_batches for each in progress.values())
         return Epoch(
             world=self._training_world,
             plan=plan,
             parts=parts,
-            baseline=not moves.plan.lines or baseline_from > 0,
+            baseline=not transition.plan.lines or baseline_from > 0,
             baseline_from=baseline_from,
-            evaluates_from=moves.repaired_at,
-            progress=moves.assignment.choice.progress,
+            evaluates_from=transition.repaired_at,
+            progress=transition.assignment.choice.progress,
             saves_last=finished or self._history.is_at_end,
             is_alone=len(self._world.peers) == 1,
             lacks_members=bool(decision.lacking) and not finished,
             is_settled=finished and all(report.progress.settled for report in reports.values()),
-            hands_over=bool(decision.followers) and moves.assignment.hands_over and not self._world.members.bypassed,
+            hands_over=bool(decision.followers)
+            and transition.assignment.hands_over
+            and not self._world.members.bypassed,
             awaits_latecomers=self._run_options.serve,
-            report_pending=owed([peer in unreported for peer in side] for side in sides),
-            checkpoint_pending=owed([progress[peer].unsaved for peer in side] for side in sides),
+            report_pending=must_repeat([peer in unreported for peer in side] for side in sides),
+            checkpoint_pending=must_repeat([progress[peer].unsaved for peer in side] for side in sides),
         )
 
     def _repeated_samples(self) -> EpochFields:
-        """`Outcome.again` and `Outcome.twice`."""
+        """The counts of repeated samples, for `Outcome.again` and `Outcome.twice`."""
         state = self._lineage.state
         return {"again": 0, "twice": 0} if self._job.data.private else {"again": state.again, "twice": state.twice}
 
@@ -390,7 +402,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         return agreed_stopping(self._job, self._run_options, epoch, before, self._stops_all)
 
     def _stops_all(self) -> bool:
-        """Only the last member stops the run; any other leaves it."""
+        """Whether this member stops the run. Only the last member does; any other leaves it."""
         return self._run_options.should_stop() and len(self._world.peers) == 1
 
     async def share_result(self) -> None:

@@ -22,11 +22,12 @@ from shoal.runtime.elastic.replicas.agreed_weights import undoable_rounds
 from shoal.runtime.elastic.replicas.member_state import NEW, LineageRecord, MemberState, RecoveryPlan, sides_of
 
 KEY = "standing"
-"""Of the `LineageRecord` in the metadata of its shard."""
+"""The key of the `LineageRecord` in the metadata of a member's shard."""
 RESUMED = "resumed"
 """The lineage ID for a checkpoint that records none."""
 RECENT = 64
-"""The lineages that a report lists at first. A state records all its ancestors, but they are sent only if needed."""
+"""The number of lineages that a report lists at first. A state records all its ancestors, but they are sent only if
+needed."""
 _RECORDS = TypeAdapter(LineageRecord)
 
 
@@ -63,8 +64,8 @@ def completed(reports: Mapping[Peer, MemberState], addenda: Mapping[Peer, Member
 
 
 def _merged_steps(mixing: Mixing, drawn: Drawn, synchronised_turns: int) -> dict[Peer, int]:
-    """`MemberState.merged`. An algorithm that only counts steps is believed from its first exchange in this lineage on,
-    since the failure before it may have prevented the last one."""
+    """Worker → its steps that this state contains, for `MemberState.merged`. An algorithm that only counts steps is
+    believed from its first exchange in this lineage on, since the failure before it may have prevented the last one."""
     workers = sorted({peer for _, shares in drawn.shares for peer in shares})
     merged = {peer: mixing.merged(synchronised_turns, peer) for peer in workers}
     if not mixing.traits.weighs:  # otherwise it records whose work each round has counted
@@ -93,7 +94,7 @@ class Lineage:
         self._lacks_last_sync = False
         """Whether the last step was completed without its synchronisation."""
         self._digests: dict[str, str] = {}
-        """Of the job, the data and the model."""
+        """The digests of the job, the data and the model."""
 
     @property
     def is_new(self) -> bool:
@@ -141,11 +142,11 @@ class Lineage:
         self.clocked_at = self._world.now()
 
     def record_rounding(self, step: int) -> None:
-        """The optimizer's moments are rounded for a joiner after `step` steps."""
+        """Record that the optimizer's moments are rounded for a joiner after `step` steps."""
         self.state = replace(self.state, rounded_at=step)
 
     def outdate_digests(self) -> None:
-        """The model has taken values of another member."""
+        """Discard the cached digests, because the model has taken values of another member."""
         self._digests = {}
 
     def report(self, participant: Participant, done: int) -> MemberState:
@@ -170,7 +171,8 @@ class Lineage:
         )
 
     def addendum(self, reports: Mapping[Peer, MemberState]) -> MemberState | None:
-        """What the others need of this member's history after these `abridged` reports; None if nobody's is needed."""
+        """The part of this member's history that the others need after these `abridged` reports; None if nobody's is
+        needed."""
         merges = len(sides_of(reports)) > 1
         senders = ancestry_senders(reports)
         if not merges and not senders:

@@ -39,7 +39,8 @@ SampleRanges = tuple[tuple[int, int, int], ...]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LineageRecord:
-    """What a member's model descends from, as its checkpoints store it. The field names are a stored format.
+    """The ancestry and progress of a member's model, as its checkpoints store them. The field names are a stored
+    format.
 
     Args:
         line: its lineage, or `NEW`.
@@ -178,7 +179,7 @@ def plan_recovery(
         }
     stays = local and uses_local_steps(reports)
     averaged = {report.line for report in reports.values() if report.line in heads and report.local and not stays}
-    progress = {line: _progress(line, partition) for line, partition in partitions.items()}
+    progress = {line: _sample_account(line, partition) for line, partition in partitions.items()}
     weights = _merge_weights(partitions, {line: each.leases.seen for line, each in progress.items()})
     leases = Leases()
     for each in progress.values():
@@ -198,7 +199,7 @@ def plan_recovery(
     )
 
 
-def owed(partitions: Iterable[Iterable[bool]]) -> bool:
+def must_repeat(partitions: Iterable[Iterable[bool]]) -> bool:
     """Whether all members must repeat periodic work that a failure interrupted.
 
     Args:
@@ -251,7 +252,7 @@ def _since_split(side: Mapping[Peer, MemberState], other: Mapping[Peer, MemberSt
     shared = next(iter(other.values())).lines
     own = {line: start for line, start in report.lines.items() if line not in shared}
     durations = _durations(side.values())
-    samples = _progress(report.line, side).leases.seen - min(own.values())
+    samples = _sample_account(report.line, side).leases.seen - min(own.values())
     return samples, sum(durations.get(line, 0.0) for line in own)
 
 
@@ -274,7 +275,7 @@ class _SampleAccount:
     again: int
 
 
-def _progress(line: str, partition: Mapping[Peer, MemberState]) -> _SampleAccount:
+def _sample_account(line: str, partition: Mapping[Peer, MemberState]) -> _SampleAccount:
     members = {peer: report for peer, report in partition.items() if report.line == line}
     head = next(iter(members.values()))
     drawn = head.drawn
@@ -319,7 +320,7 @@ def _count_duplicates(partitions: Mapping[str, Mapping[Peer, MemberState]], head
     Args:
         partitions: the `heads`, followed by the abandoned lineages, all of whose samples are trained on again.
     """
-    progress = {line: _progress(line, partition) for line, partition in partitions.items()}
+    progress = {line: _sample_account(line, partition) for line, partition in partitions.items()}
     lines = {line: next(iter(partition.values())).lines for line, partition in partitions.items()}
     starts = {
         name: start
@@ -362,7 +363,7 @@ def _merge_weights(
     return {line: count / total if total else 1 / len(partitions) for line, count in since.items()}
 
 
-def _current(line: str, partition: Mapping[Peer, MemberState]) -> list[Peer]:
+def _participants(line: str, partition: Mapping[Peer, MemberState]) -> list[Peer]:
     """The members of `partition` that took part in lineage `line`, unlike those that return from an earlier one."""
     drawn = next(report.drawn for report in partition.values() if report.line == line)
     assert drawn is not None
@@ -407,7 +408,7 @@ def _transfers(
         return sender
 
     counting = [line for line, weight in weights.items() if weight]
-    current = {line: _current(line, partitions[line]) for line in counting}
+    current = {line: _participants(line, partitions[line]) for line in counting}
 
     @cache
     def holders_of(line: str, k: int) -> Sequence[Peer]:

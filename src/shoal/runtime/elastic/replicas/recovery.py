@@ -36,12 +36,12 @@ from shoal.runtime.step.state_transfer import ProgressText
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transition:
-    """What the members of an epoch do before its first step.
+    """The assignment and the state transfers that take the members to the first step of an epoch.
 
     Args:
         step: as in `Decision`.
-        states: of the members in `Assignment.continuing`.
-        links: of all members.
+        states: the reported states of the members in `Assignment.continuing`.
+        links: the reported links of all members.
     """
 
     step: int
@@ -65,7 +65,7 @@ class Transition:
 
 
 class Recovery:
-    """One member's part in the `Transition` of all its epochs.
+    """Carries out one member's part of each epoch's `Transition`.
 
     Args:
         adaptive: the run chooses its own synchronisation.
@@ -80,7 +80,7 @@ class Recovery:
         self._catch_up = CatchUp(member.world, self._folder, member.monitor.renew)
         self._final_model = FinalModel(self._folder)
         self._retry_at: int | None = None
-        """As in `Admission`."""
+        """The step at which to ask for an epoch that can take a snapshot; see `Admission.retry_at`."""
         self._pending = PendingTransfers(member.world)
         self.world = self._pending.world
         """The world of all members. Its deadlines allow for members that are still receiving their state."""
@@ -94,11 +94,11 @@ class Recovery:
         """Whether this member trains while transfers are pending, so that the user need not hear of them."""
 
     def completed(self, state: MemberState) -> MemberState:
-        """This member's report, with what it has for catching up."""
+        """`state`, completed with this member's bases and snapshot."""
         return self._catch_up.completed(state)
 
     def stop(self) -> None:
-        """The epoch has ended."""
+        """Cancel the background transfers, at the end of an epoch."""
         self._catch_up.stop()
         self._training_on = False
 
@@ -110,23 +110,23 @@ class Recovery:
         if not self._training_on:
             self._member.show_wait(text, self._step)
 
-    def catch_up(self, participant: Participant, moves: Transition) -> None:
+    def catch_up(self, participant: Participant, transition: Transition) -> None:
         """Begin to receive the model in the background, if it is this member's turn."""
-        admission = moves.assignment.admission
+        admission = transition.assignment.admission
         me = self._world.me
-        self._step = moves.step
+        self._step = transition.step
         if me in admission.receivers:
-            senders = quickest([*moves.assignment.choice.shares], me, moves.links)
+            senders = quickest([*transition.assignment.choice.shares], me, transition.links)
             self._catch_up.receive(participant, admission, senders, self.progress("the model"))
         else:
             self._show_wait("waiting for its turn to receive the model")
 
-    async def take_state(self, world: World, participant: Participant, moves: Transition) -> None:
+    async def take_state(self, world: World, participant: Participant, transition: Transition) -> None:
         """Make this member's buckets fit those of the other peers of `world`."""
-        assignment = moves.assignment
+        assignment = transition.assignment
         admission = assignment.admission
         catch_up = self._catch_up
-        self._step = moves.step
+        self._step = transition.step
         self._retry_at = admission.retry_at
         await catch_up.keep_agreed(participant, admission, assignment.continuing)
         await return_to_common_round(world, participant, assignment)
@@ -134,37 +134,39 @@ class Recovery:
         if begins_deltas:
             catch_up.alters(self._lineage.state.line)
         if receivers := assignment.get_weights:
-            await self._final_model.hand_over(world, participant, receivers, moves.links, self.progress("the model"))
-        await self._transfer(world, participant, moves)
+            await self._final_model.hand_over(
+                world, participant, receivers, transition.links, self.progress("the model")
+            )
+        await self._transfer(world, participant, transition)
         for block in participant.blocks:
             if assignment.version is None if self._adaptive else mixing_of(participant.mixing, block).traits.forgets:
                 block.mixing_state.clear()
-        if moves.is_local and begins_deltas:
+        if transition.is_local and begins_deltas:
             base = catch_up.base(admission)
             await begin_agreed_weights(
-                world, participant, moves.states, base, is_promoted=world.me in admission.promoted
+                world, participant, transition.states, base, is_promoted=world.me in admission.promoted
             )
-        await catch_up.begin(participant, assignment, moves.links, moves.step)
+        await catch_up.begin(participant, assignment, transition.links, transition.step)
 
-    async def _transfer(self, world: World, participant: Participant, moves: Transition) -> None:
+    async def _transfer(self, world: World, participant: Participant, transition: Transition) -> None:
         mixing = participant.mixing
-        keep_training = mixing.traits.alone or mixing.awaited(moves.step) > moves.step
-        compact = _sends_compactly(moves)
+        keep_training = mixing.traits.alone or mixing.awaited(transition.step) > transition.step
+        compact = _sends_compactly(transition)
         if compact:
-            self._lineage.record_rounding(moves.step)
-        transfer = ReplicaTransfer(world, participant, moves.states, self._folder, compact=compact)
+            self._lineage.record_rounding(transition.step)
+        transfer = ReplicaTransfer(world, participant, transition.states, self._folder, compact=compact)
         self._receivers = await transfer.run(
-            moves.plan.transfers,
+            transition.plan.transfers,
             keep_training=keep_training and not self._adaptive,
             on_progress=self.progress("the model"),
         )
         self._pending.add(self._receivers)
 
-    async def first_step(self, world: World, participant: Participant, moves: Transition) -> int:
+    async def first_step(self, world: World, participant: Participant, transition: Transition) -> int:
         """This worker's first step. The others may have advanced while a joiner waited for the model."""
         job = self._member.job
         mixing = participant.mixing
-        since = moves.step
+        since = transition.step
         self._lineage.first_steps = {}
         self._catch_up.hold_back(participant, since)
         ahead = mixing.awaited(since)
@@ -173,11 +175,11 @@ class Recovery:
         # Where no step waits for another member, the rounds for a joiner would pile up without this limit.
         period = getattr(getattr(mixing, "options", None), "period", 1)
         self._needs_all_at = since + period if mixing.traits.alone else ahead
-        if ahead == since or not moves.plan.late or not world.numeric:
+        if ahead == since or not transition.plan.late or not world.numeric:
             return since
         return await first_step(
             world,
-            moves.plan,
+            transition.plan,
             self._receivers,
             since=since,
             latest=ahead,
@@ -197,11 +199,11 @@ class Recovery:
         self._training_on = True
 
 
-def _sends_compactly(moves: Transition) -> bool:
+def _sends_compactly(transition: Transition) -> bool:
     """Whether the members round their optimizers' moments to send fewer bytes to a joiner. They do if their gradients
     are lossy anyway, and if a failure may have left only some of them rounded."""
-    if any(state.rounded_at == state.done for state in moves.states.values()):
+    if any(state.rounded_at == state.done for state in transition.states.values()):
         return True
-    options = moves.assignment.choice.options
+    options = transition.assignment.choice.options
     is_lossy = options is not None and options.get("codec", "none") != "none"
-    return is_lossy and any(move.whole for move in moves.plan.transfers)
+    return is_lossy and any(move.whole for move in transition.plan.transfers)

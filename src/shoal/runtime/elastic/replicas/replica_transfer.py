@@ -1,4 +1,4 @@
-"""What whole-model replicas send and install for the moves of a `RecoveryPlan`.
+"""Sends and installs the buckets of whole-model replicas, for the moves of a `RecoveryPlan`.
 
 A joiner installs each bucket as it arrives. Any other receiver has a valid state, which a failure must not leave half
 replaced, so it spools what it receives and installs everything at the end. A sender that keeps training spools a

@@ -14,7 +14,8 @@ from shoal.utils.units import show_seconds
 
 
 def describe(before: Placement, after: Placement) -> str:
-    """The change of links or speeds, and what follows from it; empty if either is nothing."""
+    """A sentence on the change of links or speeds and its effects on the plan; empty if there is no change or no
+    effect."""
     cause = _link_change(before, after) or _speed_change(before, after)
     effects = _effects(before.plan, after.plan)
     return f"{cause}, so {' and '.join(effects)}" if cause and effects else ""
@@ -28,7 +29,7 @@ def describe_lapses(plan: Plan, lapses: Intervals) -> str:
 
 
 def _link_change(before: Placement, after: Placement) -> str:
-    """Of the link whose bandwidth has changed most."""
+    """A description of the link whose bandwidth has changed most; empty if no link has changed."""
 
     def megabits(placement: Placement, ends: tuple[str, str]) -> float:
         return 8e-6 * placement.cluster.link(*ends).bandwidth_bytes_per_s

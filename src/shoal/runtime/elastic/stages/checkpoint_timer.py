@@ -25,7 +25,7 @@ class CheckpointTimer:
         self._saving_since = 0.0
 
     def begin(self, stopping: Stopping, expected_copy_s: float) -> None:
-        """An epoch begins, whose checkpoints `stopping` agrees on."""
+        """Schedule the first checkpoint of an epoch. The members agree on its step through `stopping`."""
         self._stopping = stopping
         self._schedule(expected_copy_s)
 
@@ -34,7 +34,7 @@ class CheckpointTimer:
         self._member.notices.tell(save=step)
 
     def saved(self, tell: Callable[[int, T], None], step: int, result: T) -> None:
-        """The checkpoint of `step` has ended with `result`, which is passed on to `tell`."""
+        """Schedule the next checkpoint after that of `step` has ended, and pass its `result` on to `tell`."""
         self._due = math.inf
         self._schedule(self._member.world.now() - self._saving_since)
         tell(step, result)

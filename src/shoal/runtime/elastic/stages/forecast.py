@@ -19,9 +19,11 @@ PLANNING_S = 5.0
 
 @dataclass(frozen=True, kw_only=True)
 class StageForecast(EpochForecast):
-    """Args:
-    speeds: all members → the FLOP/s that the plan assumes.
-    busy_s: the members of the plan → their computing time in a step.
+    """The forecast for a pool's plan.
+
+    Args:
+        speeds: all members → the FLOP/s that the plan assumes.
+        busy_s: the members of the plan → their computing time in a step.
     """
 
     speeds: Mapping[Peer, float]
@@ -29,7 +31,7 @@ class StageForecast(EpochForecast):
 
     @classmethod
     def of(cls, placement: Placement, me: Peer, *, move_s: float, synchronous: bool) -> StageForecast:
-        """For the member `me`. `move_s` is as in `StageState`, and `synchronous` as for `LocalState`."""
+        """The forecast for the member `me`. `move_s` is as in `StageState`, and `synchronous` as for `LocalState`."""
         plan = placement.plan
         seconds = step_s(plan, placement.cluster)
         loads = {} if plan.prediction is None else plan.prediction.loads
@@ -59,5 +61,5 @@ class StageForecast(EpochForecast):
 
     @property
     def _flops(self) -> float:
-        """Those of a step."""
+        """The FLOPs of a step."""
         return sum(seconds * self.speeds[peer] for peer, seconds in self.busy_s.items())

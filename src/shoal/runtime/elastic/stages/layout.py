@@ -64,13 +64,13 @@ LOADED = "loaded"
 PLANNER_BYTES = 250e6
 """An upper estimate of the memory that planning a published model takes: its skeleton, adapters and traces."""
 LARGE_MODEL = 4_000_000
-"""Trained parameters from which a former stage is worth a garbage collection before the next is loaded."""
+"""The number of trained parameters from which a former stage is garbage-collected before the next is loaded."""
 SHARED_KEYS = {"steps", "seed", "log_every", "eval_every", "keep_best", "patience", "checkpoint_every", "sample"}
 """The keys of ``[run]`` on which all members must agree."""
 
 
 class StageLayout(ElasticLayout[StageState, StageAssignment]):
-    """One member's stages."""
+    """The layout of a member that holds some stages of the model, or is a reserve."""
 
     held_type = StageState
     order_type = StageAssignment
@@ -116,7 +116,7 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
             initial=self._placement,
             parameters=[*self._weights.sizes],
             estimated=run_options.local_workers is not None,
-            before_planning=self._make_room,
+            before_planning=self._free_memory_for_planner,
         )
 
     # ---------------------------------------------------------------------------------------------- while training
@@ -143,7 +143,7 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
         return stopping
 
     def _expected_copy_s(self) -> float:
-        """An estimate for rounded checkpoints, until one has been timed."""
+        """The estimated time to copy a rounded checkpoint, until one has been timed; 0.0 for exact ones."""
         if self._placement is None or self._version is None or self._version.rounded_from is None:
             return 0.0
         return ROUNDED_SHARE * exact_copy_s(self._placement.plan, self._placement.cluster)
@@ -184,7 +184,7 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
             ) from error
 
     def _keep_live(self) -> None:
-        """Training has stopped at a step's boundary."""
+        """Keep the state in memory available for the next epoch. Training must have stopped between two steps."""
         version = self._version
         self._version = None
         if version is not None:
@@ -262,7 +262,7 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
             self._member.show_wait(f"copying the trained model to {', '.join(lacking)}")
         else:
             self._member.show_wait("the run has finished, and all members that are present have its model")
-        self._replicated(state.step, await replicator.hand_over(state, lacking))
+        self._record_checkpoint(state.step, await replicator.hand_over(state, lacking))
         if (step := step_to_share(self._job, self._run_options, self._history)) is not None:
             await self._best_model.share(without_bypassed(self._world), step)
 
@@ -279,14 +279,14 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
         if state is not None:
             saved = await self._local.save_live(state, cluster_of(machines_of(reports)), history.best)
             if saved is not None:
-                self._replicated(state.step, saved)
+                self._record_checkpoint(state.step, saved)
             history.move_to(state.step)
         is_finished = history.is_at_end and bool(lacking)  # do not wait only to evaluate
         is_over = (is_finished and not servers(reports)) or len(decision.leaving) == len(reports)
         return Idle(lacking=lacking, is_over=is_over, is_finished=is_finished)
 
-    def _make_room(self) -> None:
-        """Free this member's stages if the planner would not fit beside them."""
+    def _free_memory_for_planner(self) -> None:
+        """Free this member's stages if too little memory is left for the planner."""
         if self._job.model.pretrained is None or self._placement is None or self._local.parts is None:
             return
         if self._placement.free_bytes(self._world.me) < PLANNER_BYTES:
@@ -412,7 +412,7 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
         return ProgressText(self._world, "the training state", self._member.show_wait)
 
     async def _begin(self, placement: Placement, version: Version, step: int, order: StageAssignment) -> None:
-        """All members have their part of the new plan."""
+        """Start the epoch, once all members have loaded their part of the new plan."""
         world = self._world
         history = self._history
         plan = placement.plan
@@ -442,14 +442,14 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
         if folder is not None:
             await world.run(partial(placement.record, folder.epochs / f"{self._number:04d}"), replication.DISK)
 
-    def _replicated(self, step: int, result: Path | str) -> None:
+    def _record_checkpoint(self, step: int, result: Path | str) -> None:
         self._history.record_best(latest([self._history.best, self._local.best]))
         self._history.record_checkpoint(step, result, self._run_options.tell)
 
     async def follow(self, last: Parts | None, notice: LeaderNotice) -> None:
         history = self._history
         if notice.save is not None and self._replicator is not None:
-            self._replicated(notice.save, await self._replicator.replicate(notice.save, {}))
+            self._record_checkpoint(notice.save, await self._replicator.replicate(notice.save, {}))
         elif notice.best is not None and self._placement is not None:
             await self._best_model.share(without_bypassed(self._world), notice.best)
         elif notice.report is not None and (fields := notice.report.eval_fields) is not None:

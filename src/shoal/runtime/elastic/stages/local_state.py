@@ -52,7 +52,7 @@ class LocalState:
         self.parts: Parts | None = None
         """The loaded stages."""
         self.meta: Mapping[str, Any] = {}
-        """For the manifest of a checkpoint."""
+        """The metadata for the manifest of a checkpoint."""
         self._live: Held | None = None
         self._set_aside: Shard | None = None
         """The live shard, once `parts` no longer hold it."""
@@ -71,7 +71,7 @@ class LocalState:
 
     @property
     def best(self) -> Best | None:
-        """The latest that a checkpoint records, if the job keeps the best one."""
+        """The latest record of the best evaluation in any checkpoint, if the job keeps the best one."""
         if self._store is None or not self._job.run.keep_best:
             return None
         return latest(map(in_meta, self._store.metadata()))
@@ -80,13 +80,13 @@ class LocalState:
         return (*(() if self._store is None else self._store.held()), *(() if self._live is None else (self._live,)))
 
     def keep_live(self, version: Version, step: int) -> None:
-        """Training has stopped after `step` steps, so `parts` hold a shard of that state."""
+        """Record that `parts` hold a shard of the state after `step` steps, where training has stopped."""
         if self._synchronous:
             self._live = Held(version=version, step=step, shards=(self._world.me,), saved=False)
             self._set_aside = None
 
     async def drop_live(self) -> None:
-        """A new epoch has begun; the previous one's live state is not needed."""
+        """Drop the previous epoch's live state, once a new epoch has begun."""
         self._live = self._set_aside = None
         if self._store is not None:
             await self._world.run(self._store.drop_spilled, DISK)
@@ -123,7 +123,7 @@ class LocalState:
         return {self._world.me: resharding.live(self.parts)}
 
     def replicator(self, version: Version, writers: Collection[Peer], cluster: Cluster) -> Replicator | None:
-        """Replicates checkpoints of `version` among the members in `cluster`; None if nothing is stored."""
+        """A replicator for the checkpoints of `version` among the members in `cluster`; None if nothing is stored."""
         if self._store is None:
             return None
         me = self._world.me

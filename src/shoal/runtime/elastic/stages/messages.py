@@ -1,4 +1,4 @@
-"""What the members of a pool report of their state, are ordered to do, and say once they have loaded their stages."""
+"""The messages of a pool: each member's state, the assignment of stages, and the result of loading them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class StageState:
 
     Args:
         confirmed: a step at which the state is known to exist; training never goes on from an earlier one.
-        number: that of the last plan that it knows.
+        number: the number of the last plan that it knows.
         missing: bytes that it would have to download, for each parameter of the model.
         move_s: how long it last took to load a stage and take its state.
         ways: the micro-batch paths of an interrupted flow-routed step.
@@ -51,7 +51,8 @@ class StageAssignment:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Loaded:
-    """What a member has loaded: the `contents` of its shard and its `hello`; or why it could not."""
+    """A member's result of loading its stages: the `contents` of its shard and its `hello` digests, or the
+    `problem`."""
 
     contents: tuple[str, ...] = ()
     hello: Mapping[str, str] | None = None

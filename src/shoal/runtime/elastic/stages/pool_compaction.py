@@ -24,14 +24,16 @@ V = TypeVar("V")
 WEIGHT_BITS = 7
 """The mantissa bits that an adapter's weights keep: those of bfloat16."""
 MOMENT_BITS = {"optimizer.exp_avg": 1, "optimizer.exp_avg_sq": 2}
-"""Those of Adam's moments. The first is a noisy mean of about ten gradients, and only the second's root is used."""
+"""The mantissa bits that Adam's moments keep. The first is a noisy mean of about ten gradients, and only the second's
+root is used."""
 ROUNDED_SHARE = 0.22
-"""About what remains of the state."""
+"""The approximate share of the state's bytes that remains after rounding and compression."""
 SLOW_COPY_S = 5.0
 STATE_BYTES = 12
-"""Per parameter, with both moments."""
+"""The bytes of exact state per parameter, with both moments."""
 _FACTOR = re.compile(r"\.lora_(embedding_)?[AB]\.")
-"""Other trained parameters may have pretrained values, whose small changes rounding would remove."""
+"""Matches the names of LoRA factors. Other trained parameters may have pretrained values, whose small changes rounding
+would remove."""
 
 
 def exact_copy_s(plan: Plan, cluster: Cluster) -> float:

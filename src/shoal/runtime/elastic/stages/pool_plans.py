@@ -28,7 +28,7 @@ GPU_TOKENS = 1024
 SLOW_LINK_SHARE = 0.2
 """A pipeline waits for its links if a member sends for this share of the time for which the busiest computes."""
 LEAST_FREE_SHARE = 0.4
-"""So that checkpoints are copied even over a link that is always busy."""
+"""The least share of a link that counts as free, so that checkpoints are copied even over one that is always busy."""
 UPCAST_SHARE = 0.5
 """The largest share of a device's unused memory that holds float32 copies of frozen weights."""
 

@@ -65,7 +65,7 @@ class ShardCopy(Download):
             raise ValueError(error.problem) from None
 
     def damaged_by(self) -> None:
-        """The digest is checked when the last part is written."""
+        """Nothing to check here: the digest is checked when the last part is written."""
 
 
 class CheckpointStore:
@@ -109,7 +109,7 @@ class CheckpointStore:
         return [held for _, held in self._checkpoints.values()]
 
     def metadata(self) -> list[Mapping[str, Any]]:
-        """That of each checkpoint."""
+        """The metadata of each checkpoint."""
         return [stored.meta for stored, _ in self._checkpoints.values()]
 
     def find(self, version: Version, step: int) -> Found:
@@ -163,7 +163,7 @@ class CheckpointStore:
         shutil.rmtree(checkpoint.step_folder(self.root / version.name, step), ignore_errors=True)
 
     def confirm(self, version: Version, step: int) -> None:
-        """This checkpoint has been replicated, so earlier ones are not needed."""
+        """Mark a checkpoint as replicated, and delete the earlier ones."""
         kept = self._checkpoints[version.name, step][0].path
         (kept / CONFIRMED).touch()
         self.confirmed = max(self.confirmed, step)
@@ -178,7 +178,7 @@ class CheckpointStore:
                 path.parent.rmdir()
 
     def spill(self, shard: Shard) -> Shard:
-        """`shard` in a file, until `drop_spilled`; it stays in memory if the disk is full."""
+        """Move `shard` to a file, which lasts until `drop_spilled`. It stays in memory if the disk is full."""
         try:
             info = checkpoint.write_shard(self._spilled, 0, "mine", *tensors_and_scalars(shard), {})
         except OSError:
@@ -213,7 +213,7 @@ def _version_of(stored: Found) -> Version:
 
 
 def _link(stored: Found, to: Path) -> None:
-    """The files of `stored` appear in the folder `to` all at once, unless a checkpoint is there already."""
+    """Link the files of `stored` into the folder `to` atomically, unless a checkpoint is there already."""
     aside = to.with_name(f".{secrets.token_hex(4)}.part")
     aside.mkdir(parents=True)
     try:

@@ -49,8 +49,8 @@ HEADER = "replica-header"
 SHARD = "replica-shard"
 STORED = "replica-stored"
 MOST_PENDING = 2
-"""On slow links, the checkpoints that may wait to be copied before a further one stops training. Elsewhere it is one,
-which bounds the steps that a failure undoes."""
+"""The number of checkpoints that may wait to be copied on slow links before a further one stops training. Elsewhere it
+is one, which bounds the steps that a failure undoes."""
 LINK_SHARE = 0.5
 """The share of a link that copies take while training goes on. A full link would queue them in its buffers, where no
 training message can overtake them."""
@@ -61,7 +61,7 @@ _INFOS = TypeAdapter(list[ShardInfo])
 DISK = Work("replica", lane="to_host", slow=True)
 
 
-def to_all(job: Job, step: int, best: Best | None) -> bool:
+def goes_to_all(job: Job, step: int, best: Best | None) -> bool:
     """Whether every member gets all shards of this checkpoint."""
     is_best = best is not None and best.step == step
     return job.model.adapt.name != "none" or is_best or is_last_step(job, step, best)
@@ -108,7 +108,7 @@ class _Stored:
 
 @dataclass(slots=True, eq=False)
 class _Wait:
-    """Something that a checkpoint waits for, in the user's words."""
+    """The text that tells the user what a checkpoint waits for."""
 
     text: str
 
@@ -119,7 +119,7 @@ class Replicator:
 
     Args:
         writers: the members that have a shard.
-        hosts: of all members.
+        hosts: each member → the name of its host.
         bandwidths: in bytes/s, to each other member.
         since: the first step of that epoch. Copies may still be under way when the next one has begun.
         on_wait: is told what a checkpoint waits for, if training has stopped for it and the wait is long.
@@ -160,7 +160,8 @@ class Replicator:
         return {"shards": [asdict(info)]}
 
     async def replicate(self, step: int, own_header: Mapping[str, Any], *, stopped: bool = False) -> Path | str:
-        """Called by all members. Returns the checkpoint's folder, or why this member has none.
+        """Copy the checkpoint of `step` among the members, all of which call this. Returns its folder, or why this
+        member has none.
 
         Args:
             own_header: of a writer, the result of `write` and the manifest's ``"meta"``.
@@ -187,7 +188,9 @@ class Replicator:
             self.attendance.restore(header)
         full = self._full | {peer for peer, header in headers.items() if "problem" in header}
         meta = headers[self.writers[0]]["meta"]
-        destinations = targets(self.writers, self.hosts, everywhere=to_all(self.job, step, in_meta(meta)), full=full)
+        destinations = targets(
+            self.writers, self.hosts, everywhere=goes_to_all(self.job, step, in_meta(meta)), full=full
+        )
         receivers = destinations.get(world.me, ())
         sends = [world.spawn(self._send(infos[world.me], to, step, len(receivers)), SHARD) for to in receivers]
         incoming = [(infos[peer], peer) for peer, to in destinations.items() if world.me in to]
@@ -309,7 +312,7 @@ class Replicator:
         return next(filter(None, problems), "")
 
     async def _receive(self, info: ShardInfo, source: Peer, step: int) -> str:
-        """Returns why the copy could not be written, or nothing. All parts are taken in either case."""
+        """Receive one shard. Returns why it could not be written, or nothing. All parts are taken in either case."""
         copy = self.store.copy_of(info, self._path(step))
         with self._waiting(f"receiving the checkpoint from {source}") as wait:
 

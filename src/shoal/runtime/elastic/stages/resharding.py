@@ -86,7 +86,7 @@ class Held:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardedState:
-    """A state of which these `holders` have these shards."""
+    """The training state after `step` steps. `holders` maps each member to the shards of it that the member has."""
 
     version: Version
     step: int
@@ -140,7 +140,7 @@ def contents(shard: Shard) -> list[str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _StateRequest:
-    """What a member needs from others: the names in each of its `buckets`, from the shards in `sources`."""
+    """A member's request for state: the names in each of its `buckets`, from the shards in `sources`."""
 
     sources: Mapping[Peer, Peer] = field(default_factory=dict[Peer, Peer])
     buckets: tuple[tuple[str, ...], ...] = ()
@@ -263,7 +263,8 @@ def _piece(received: bucket_state.State, n: int) -> bucket_state.State:
 
 
 def _install(parts: Parts, block: Block | None, names: Sequence[str], pieces: Sequence[bucket_state.State]) -> None:
-    """Without a `block`, `names` are buffers and frozen parameters; those that no shard has stay as they are."""
+    """Load the parameters `names` from `pieces` into `block`. Without a `block` they are buffers and frozen parameters,
+    and those that no shard has stay as they are."""
     assert parts.loaded is not None
     if block is None:
         available = {slices.whole(name) for piece in pieces for name in contents(piece)}

@@ -26,11 +26,13 @@ from shoal.runtime.loop.early_stopping import is_last_step
 
 
 class StageRules(LayoutRules[StageState, StageAssignment]):
-    """Args:
-    initial: the placement to continue before the first decision, if any.
-    parameters: the names for `StageState.missing`.
-    estimated: as for `with_agreed_speeds`.
-    before_planning: as for `Chooser`.
+    """The decision logic of a pool.
+
+    Args:
+        initial: the placement to continue before the first decision, if any.
+        parameters: the names for `StageState.missing`.
+        estimated: as for `with_agreed_speeds`.
+        before_planning: as for `Chooser`.
     """
 
     is_slow = True
@@ -52,7 +54,7 @@ class StageRules(LayoutRules[StageState, StageAssignment]):
         self._chooser = Chooser(job, before_planning)
 
     def decider(self, reports: Reports[StageState]) -> Peer:
-        """Of the members that know the latest decision, one that has some of the state."""
+        """The member that decides: one that knows the latest decision, and preferably has some of the state."""
         state = newest_state(reports)
         holders = () if state is None else state.holders
 
@@ -89,7 +91,7 @@ class StageRules(LayoutRules[StageState, StageAssignment]):
             sizes = zip(self._parameters, reports[peer].held.missing, strict=False)
             return sum(nbytes for name, nbytes in sizes if name in parameters or ANY in parameters)
 
-        known = reports[self._timekeeper(reports, previous)].held.speeds
+        known = reports[self._member_with_timings(reports, previous)].held.speeds
         machines = with_agreed_speeds(machines_of(reports), known, estimated=self._estimated)
         current = self._initial
         if previous is not None and previous.order is not None:
@@ -112,7 +114,7 @@ class StageRules(LayoutRules[StageState, StageAssignment]):
         reason = reason or describe_lapses(choice.plan, lapses)
         return replace(idle, roles=roles, order=order, reason=reason)
 
-    def _timekeeper(self, reports: Reports[StageState], previous: Decision[StageAssignment] | None) -> Peer:
+    def _member_with_timings(self, reports: Reports[StageState], previous: Decision[StageAssignment] | None) -> Peer:
         """A member that has the latest timings of the stages, which reserves do not get."""
         decider = self.decider(reports)
         epoch = reports[decider].progress.known_epoch
@@ -151,7 +153,8 @@ def placement_of(order: StageAssignment) -> Placement:
 
 
 def _leaving(reports: Reports[StageState], final: ShardedState | None) -> tuple[Peer, ...]:
-    """Those that wish to; and, while others keep a finished run up, those that have only come for its checkpoint."""
+    """The members that leave: those that wish to and, while others keep a finished run up, those that have only come
+    for its checkpoint."""
     kept_up_by = servers(reports)
     visitors = without_checkpoint(reports, final) if final is not None and final.saved and kept_up_by else ()
     return tuple(peer for peer, report in reports.items() if report.wishes.leaving or peer in {*visitors} - kept_up_by)

@@ -73,8 +73,8 @@ class StageTimes:
         self._reported_step: int | None = None
 
     def add(self, step: int, computing_s: Mapping[Peer, float]) -> None:
-        """The members' computing times since the last report. The first is left out, since it includes warm-up and
-        earlier plans."""
+        """Record the members' computing times since the last report. The first report is left out, since it includes
+        warm-up and earlier plans."""
         before = self._reported_step
         self._reported_step = step
         predicted_s = self._predicted_s

@@ -26,7 +26,7 @@ class StageWeights:
         self._member = member
         self._weights = member.run_options.weights
         self.sizes: dict[str, int] = {}
-        """Of the model's parameters, where weights are downloaded."""
+        """Parameter name → its number of elements; empty unless weights are downloaded."""
         self._upcoming: Collection[str] = ()
         """The parameters to download before asking for a new plan."""
 
@@ -35,7 +35,7 @@ class StageWeights:
             self.sizes = await self._member.world.run(partial(parameter_sizes, self._member.job), LOAD)
 
     def missing(self) -> tuple[int, ...]:
-        """As in `StageState`."""
+        """The bytes that this member would have to download for each parameter, for `StageState.missing`."""
         return tuple(self._weights.missing_bytes([name]) for name in self.sizes)
 
     async def download(self, plan: Plan) -> str:

@@ -29,10 +29,10 @@ def could_take_over(placement: Placement, me: Peer, sizes: Mapping[str, int]) ->
     names: list[str] = []
     for neighbour, layers in _adjacent_layers(plan, me, sizes):
         elements = sum(sizes.get(name, 0) for name in parameters_of(plan, neighbour))
-        room = elements * free_bytes / max(1.0, plan.planned_bytes(neighbour))
+        free_elements = elements * free_bytes / max(1.0, plan.planned_bytes(neighbour))
         for layer in layers:
-            room -= sum(sizes[name] for name in layer)
-            if room >= 0:
+            free_elements -= sum(sizes[name] for name in layer)
+            if free_elements >= 0:
                 names += layer
     return names
 
