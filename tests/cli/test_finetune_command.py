@@ -112,6 +112,10 @@ def test_hosting_changes_no_setting(home, given):
     assert chosen(*given, shares_data=True) == chosen(*given)
 
 
+def test_a_hosted_job_with_a_period_names_the_algorithm_that_has_it(home):
+    assert chosen("mixing.period=2", shares_data=True)["mixing.name"] == "adaptive"
+
+
 def test_a_run_that_was_begun_with_windows_resumes_with_them(shoal, home):
     command = ("finetune", "model", "fish.jsonl", "--set", "run.sample=0", "--json")
     assert shoal(*command, "--steps", "2", "--set", "data.pack=true").status == 0

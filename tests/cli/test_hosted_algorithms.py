@@ -29,6 +29,20 @@ def test_two_members_train_with_an_algorithm_for_fixed_workers(
     assert second["sent_bytes"] > first["sent_bytes"] and second["loss"] < 5.5  # the loss of an untrained model
 
 
+def test_a_period_alone_makes_members_stream_deltas(
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
+) -> None:
+    started.append(host := node_a.start("host", "job.toml", "--set", "mixing.period=2", "--json"))
+    started.append(machines("b").start("join", until(host, "invitation")["invitation"], "--json"))
+    while "local steps, with one bit per parameter every 2 steps" not in until(host, "note")["text"]:
+        pass
+
+
+def test_a_misspelt_option_is_compared_with_those_of_the_default_algorithm(node_a: Machine) -> None:
+    refused = node_a.start("host", "job.toml", "--set", "mixing.perod=2")
+    assert "period" in refused.communicate()[1] and refused.returncode == 2
+
+
 def test_a_joiner_explains_the_whole_run(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program], gate: Gate
 ) -> None:

@@ -66,6 +66,14 @@ def test_a_timed_run_is_resumed_whatever_the_speed_is_then(shoal: Shoal, monkeyp
     assert len(list(Path("runs/tokenizers").iterdir())) == 1
 
 
+def test_a_hosted_job_with_a_period_names_the_algorithm_that_has_it(shoal: Shoal) -> None:
+    ran = shoal(
+        "pretrain", "books", "--size=200k", "--steps=2", "--host", "--set=mixing.period=2", "--dry-run", *SMALLEST
+    )
+    assert ran.status == 0, ran.err
+    assert tomllib.loads(Path("books.toml").read_text())["mixing"] == {"name": "adaptive", "period": 2}
+
+
 def test_the_size_sets_the_job_and_a_small_corpus_is_named(shoal: Shoal) -> None:
     with pytest.warns(Notice, match="the corpus is too small: the run reads its .* tokens .* times"):
         ran = shoal("pretrain", "books", "--size", "200k", "--tokens", "1M", "--dry-run", "--threads=1")

@@ -15,6 +15,7 @@ from shoal.planners.planning import DoesNotFit, Fitted
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
+from shoal.utils import registry
 
 MIXINGS = {"data-parallel": ADAPTIVE, "experts": "decoupled-diloco"}
 """Planner → synchronisation algorithm. Pipeline replicas sum exact gradients, as in a fixed-membership run."""
@@ -83,6 +84,19 @@ def ample_pool(job: Job) -> Cluster:
     cluster = local(max(2, min(4, job.batch.size)))
     devices = tuple(replace(device, memory_bytes=1e15) for device in cluster.devices)
     return replace(cluster, devices=devices, hosts={n: replace(h, memory_bytes=4e15) for n, h in cluster.hosts.items()})
+
+
+def implied_mixing(job: Job) -> str | None:
+    """The default algorithm of an elastic run, if `job` names none but has options that all-reduce lacks.
+
+    Options are validated before `open_defaults` applies, so such a job must name its algorithm first.
+    """
+    mixing = job.mixing
+    if job.data.private or job.source.value(("mixing", "name")) is not None:
+        return None
+    options = registry.options_model("mixing", mixing.name)
+    assert options is not None
+    return None if mixing.extra.keys() <= options.model_fields.keys() else MIXINGS.get(job.plan.name)
 
 
 def open_defaults(job: Job) -> Job:

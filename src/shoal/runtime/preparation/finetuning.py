@@ -35,6 +35,7 @@ from shoal.runtime.preparation.choices.weights import (
     has_same_model,
     keep_arrangement,
 )
+from shoal.runtime.preparation.defaults import implied_mixing
 from shoal.runtime.preparation.devices import warn_of_unusable_gpus
 from shoal.runtime.preparation.interpretation import Invocation
 from shoal.runtime.preparation.job_writing import Setting, job_text
@@ -96,6 +97,8 @@ def choose(
             raise UserError("it contradicts --private", key="data.private", hint="leave it out")
     if draft.has("model.adapt"):
         draft.default("model.adapt.name", "lora", "its settings are given")
+    if shares_data:
+        name_implied_mixing(draft)
     as_typed = draft.any_job()
     with warnings.catch_warnings(action="ignore", category=Notice):  # the run shows them
         stored_jobs = stored_jobs_of(as_typed, resumed_in, hosted=shares_data or private)
@@ -158,6 +161,12 @@ def name_of(path: str, fallback: str) -> str:
     else:
         name = Path(re.split(r"[*?]", path)[0] or ".").resolve().name.partition(".")[0]
     return re.sub(r"[^A-Za-z0-9_-]+", "-", name).strip("-_")[:60] or fallback
+
+
+def name_implied_mixing(draft: Draft) -> None:
+    """Name the algorithm of a hosted run, if the user has given its options."""
+    if draft.has("mixing") and (mixing := implied_mixing(draft.any_job())):
+        draft.default("mixing.name", mixing, "its options are given")
 
 
 def stored_jobs_of(job: Job, runs: Path | None, *, hosted: bool) -> list[Job]:

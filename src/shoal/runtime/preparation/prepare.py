@@ -36,7 +36,7 @@ from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.loop.resume_checks import refuse_to_resume
 from shoal.runtime.preparation import private_data, relocation, resuming
-from shoal.runtime.preparation.defaults import ample_pool, open_defaults, whole_or_pooled
+from shoal.runtime.preparation.defaults import ample_pool, implied_mixing, open_defaults, whole_or_pooled
 from shoal.runtime.preparation.devices import warn_of_unusable_gpus
 from shoal.runtime.preparation.memory_settings import fit_resumed, inherited_row
 from shoal.runtime.preparation.precision import check_precision, fit_here, with_members_precision, with_precision
@@ -148,6 +148,8 @@ def prepare(
         requested = job_file
     else:
         requested = request(job_file, overrides, runs=runs, world=world, resume=resume, elastic=elastic)
+    if elastic and (mixing := implied_mixing(requested.job)):
+        requested = replace(requested, job=requested.job.with_values({"mixing.name": mixing}))
     named_cluster = named_cluster_file(requested.job, cluster_file)
     if requested.named and requested.folder is not None and not (cluster_file or workers or slots or names):
         named_cluster = named_cluster if named_cluster is not None and named_cluster.is_file() else None

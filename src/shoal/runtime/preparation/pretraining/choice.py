@@ -17,7 +17,7 @@ from shoal.job.paths import absolute
 from shoal.runtime.preparation.choices.corpus import choose_corpus, has_ready_tokens
 from shoal.runtime.preparation.choices.draft import Draft, with_value
 from shoal.runtime.preparation.devices import warn_of_unusable_gpus
-from shoal.runtime.preparation.finetuning import draft_for, name_of, stored_jobs_of
+from shoal.runtime.preparation.finetuning import draft_for, name_implied_mixing, name_of, stored_jobs_of
 from shoal.runtime.preparation.job_writing import Setting
 from shoal.runtime.preparation.pretraining import dial as dials
 from shoal.runtime.preparation.pretraining import scaling
@@ -81,6 +81,8 @@ def choose(
     if draft.has("model.pretrained"):
         raise UserError("pretraining begins with random weights", key="model.pretrained", hint="use `shoal finetune`")
     with warnings.catch_warnings(action="ignore", category=Notice):  # the run shows those that hold
+        if hosted:
+            name_implied_mixing(draft)
         stored_jobs = stored_jobs_of(draft.any_job(), runs if resume else None, hosted=hosted)
     choose_corpus(draft, stored_jobs)
     resumed = next((stored for stored in stored_jobs if _continues(draft.job(), dial, stored)), None)
