@@ -18,7 +18,7 @@ from mixing.harness import Array, Problem, Setting, Trained, adamw, sgd, train
 from mixing.test_timing import time_only
 from shoal.errors import UserError
 from shoal.mixing import one_bit_adam, zero_one_adam
-from shoal.mixing.zero_one_adam import Steps, sync_steps, variance_steps
+from shoal.mixing.zero_one_adam import StepSet, sync_steps, variance_steps
 
 pytestmark = pytest.mark.system
 
@@ -171,9 +171,9 @@ def test_steps_are_asked_in_order_by_many_blocks() -> None:
     def some() -> Iterator[int]:
         yield from (0, 2, 3, 7)
 
-    steps = Steps(some())
+    steps = StepSet(some())
     assert [t for t in range(10) for _ in range(3) if t in steps] == [0, 0, 0, 2, 2, 2, 3, 3, 3, 7, 7, 7]
-    assert [t for t in range(5, 10) if t in Steps(some())] == [7]
+    assert [t for t in range(5, 10) if t in StepSet(some())] == [7]
 
 
 SETTINGS = [

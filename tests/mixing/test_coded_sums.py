@@ -69,7 +69,7 @@ def test_in_pieces_a_sum_has_the_same_bits(codec: str, monkeypatch: pytest.Monke
         problem = Problem(n, equal_start=True)
         whole = train(problem, setting)
         with monkeypatch.context() as patch:
-            patch.setattr(_two_hops, "LEAST", 1)
+            patch.setattr(_two_hops, "LEAST_PIECE", 1)
             pieces = train(problem, setting)
         assert_same_bits(pieces.xs, whole.xs)
         sent = [sum(span.lane == "send" for span in run.simulation.traces["p0000"].spans) for run in (pieces, whole)]
@@ -140,7 +140,7 @@ def test_deep_squeeze_is_its_recurrence(topology: str, n: int) -> None:
         assert_close(run.xs, want)
         for t, (now, then) in enumerate(pairwise(run.xs)):
             np.testing.assert_allclose(then.mean(0), now.mean(0) - LR * grads(problem, t, now).mean(0), atol=1e-12)
-        np.testing.assert_allclose(state_of(run, deep_squeeze.MEMORY), E, atol=1e-12)
+        np.testing.assert_allclose(state_of(run, deep_squeeze.RESIDUAL), E, atol=1e-12)
 
 
 def mixings() -> dict[str, dict[str, Any]]:

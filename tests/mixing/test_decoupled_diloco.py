@@ -23,7 +23,7 @@ from shoal.errors import BadMessage
 from shoal.mixing import decoupled_diloco as decoupled
 from shoal.mixing import diloco
 from shoal.mixing._merge import rda, weighted_mean
-from shoal.mixing._rounds import HIDDEN, Front, grace
+from shoal.mixing._rounds import HIDDEN, LeadTracker, grace
 from shoal.mixing.fit import Setting as FitTo
 from shoal.mixing.fit import traits_of, unfit
 from shoal.simulation.virtual.faults import Freeze, Jitter
@@ -134,7 +134,7 @@ def test_embeddings_take_the_plain_mean() -> None:
 
 def test_fragments_have_about_as_many_bytes() -> None:
     sizes: dict[Key, int] = {(str(k),): size for k, size in enumerate([7, 1, 5, 3, 9, 2, 4, 5])}
-    packed = diloco._packed(sizes, 3)
+    packed = diloco._balanced_fragments(sizes, 3)
     filled = [sum(size for key, size in sizes.items() if packed[key] == p) for p in range(3)]
     assert filled == [12, 12, 12]
 
@@ -148,7 +148,7 @@ def test_a_round_stays_open_only_while_that_is_hidden() -> None:
 
 
 def test_the_front_is_who_is_furthest_at_its_own_pace() -> None:
-    front = Front(10)
+    front = LeadTracker(10)
     assert (front.steps, front.step_s) == (0, None)
     for steps, now in ((4, 1.0), (8, 3.0), (6, 3.1)):
         front.record(steps, now)

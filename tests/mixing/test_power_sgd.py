@@ -122,7 +122,7 @@ def test_factors_go_on_where_they_were() -> None:
 
     with matrices():
         still = setting(1, steps=40, buckets=1, optimizer=lambda params, decay: torch.optim.SGD(params, lr=0.0))
-        with mock.patch.object(power_sgd.PowerSGD, "_first", _forgetful):
+        with mock.patch.object(power_sgd.PowerSGD, "_local_p", _forgetful):
             run = train(Constant(2, equal_start=True), still)
         rows = [np.concatenate([_kept(tensors, name) for name in SHAPES]) for tensors, _ in run.saved]
         problem = Problem(2, equal_start=True)
@@ -134,14 +134,14 @@ def test_factors_go_on_where_they_were() -> None:
             assert missing == pytest.approx((values[1:] ** 2).sum(), rel=1e-4)
 
 
-_first = power_sgd.PowerSGD._first
+_local_p = power_sgd.PowerSGD._local_p
 
 
-def _forgetful(self: power_sgd.PowerSGD, block: Block, *pieces: list[power_sgd.Piece]) -> Tensor:
+def _forgetful(self: power_sgd.PowerSGD, block: Block, *pieces: list[power_sgd.MatrixSlice]) -> Tensor:
     """The real method without error feedback."""
     if power_sgd.ERROR in block.mixing_state:
         block.mixing_state[power_sgd.ERROR].zero_()
-    return _first(self, block, *pieces)
+    return _local_p(self, block, *pieces)
 
 
 def test_resumed_and_stormy_runs_have_the_same_bits() -> None:

@@ -16,7 +16,7 @@ from shoal.core.state import Block, Gate, make_blocks
 from shoal.core.world import Peer, World
 from shoal.errors import PeerLost
 from shoal.mixing import Context
-from shoal.mixing._residuals import WAITS, Residuals, step_number
+from shoal.mixing._residuals import PENDING, Residuals, step_number
 from shoal.simulation.virtual.faults import Crash
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.registry import load
@@ -95,7 +95,7 @@ def _owed(block: Block) -> Tensor:
     """The residuals of the last exchange, including that of the sum."""
     state = block.mixing_state
     names = [key for key in state if key.startswith(("error.", "sparse-loco.memory"))]
-    return sum((state.get(WAITS + name, state[name]) for name in names), torch.zeros(SIZE))
+    return sum((state.get(PENDING + name, state[name]) for name in names), torch.zeros(SIZE))
 
 
 @pytest.mark.parametrize("elastic", [False, True])

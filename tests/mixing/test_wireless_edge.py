@@ -9,16 +9,16 @@ from itertools import product
 import numpy as np
 import pytest
 
-from shoal.mixing._radio import Allocation, Device, allocate
+from shoal.mixing._radio import Allocation, EdgeDevice, allocate
 
 pytestmark = pytest.mark.system
 
 OVERHEAD_S = 0.2
 
 
-def devices_of(seed: int, largest: int) -> list[Device]:
+def devices_of(seed: int, largest: int) -> list[EdgeDevice]:
     rows = np.random.default_rng(seed).uniform([0.01, 0, 0.02], [0.2, 0.05, 0.3], (3, 3)).tolist()
-    return [Device(sample_s=c * 10 / largest, fixed_s=f, upload_s=u, largest=largest) for c, f, u in rows]
+    return [EdgeDevice(sample_s=c * 10 / largest, fixed_s=f, upload_s=u, largest=largest) for c, f, u in rows]
 
 
 def efficiency(found: Allocation) -> float:
@@ -43,7 +43,7 @@ def test_all_finish_together_and_no_batch_sizes_are_better(seed: int) -> None:
 
 
 def test_shares_follow_the_closed_form() -> None:
-    devices = [Device(sample_s=c, upload_s=u, largest=10**5) for c, u in ((1e-4, 0.1), (2e-4, 0.3), (5e-4, 0.05))]
+    devices = [EdgeDevice(sample_s=c, upload_s=u, largest=10**5) for c, u in ((1e-4, 0.1), (2e-4, 0.3), (5e-4, 0.05))]
     found = allocate(devices, 5.0)
     assert all(1 < batch < 10**5 for batch in found.batches)
     rule = np.sqrt([device.upload_s / device.sample_s for device in devices])
@@ -59,5 +59,5 @@ def test_a_faster_uplink_is_never_worse_and_bounds_hold() -> None:
 
 
 def test_without_known_links_computing_takes_as_long_as_the_overhead() -> None:
-    found = allocate([Device(sample_s=0.01, largest=100), Device(sample_s=0.04, largest=100)], OVERHEAD_S)
+    found = allocate([EdgeDevice(sample_s=0.01, largest=100), EdgeDevice(sample_s=0.04, largest=100)], OVERHEAD_S)
     assert (found.batches, found.shares) == ([20, 5], [0, 0])

@@ -18,20 +18,22 @@ from shoal.compress import parse
 from shoal.core.state import Block
 from shoal.core.world import Tag, Work
 from shoal.errors import UserError
-from shoal.mixing._base import Base, chosen
+from shoal.mixing._base import BaseMixing, options_of
 from shoal.mixing._encoding import CodecName, FeedbackOptions
 from shoal.mixing._protocol import Context
-from shoal.mixing._two_hops import CodedSum
+from shoal.mixing._two_hops import CompressedSum
 
-M, V = "adam.m", "adam.v"
-"""Under these names they carry over to another plan: see `shoal.core.state.merge.OWN_MOMENTS`."""
+M = "adam.m"
+V = "adam.v"
+"""The state keys of the two moments. Under these names they carry over to another plan: see
+`shoal.core.state.merge.OWN_MOMENTS`."""
 
 
-class AdamOptions(FeedbackOptions):
+class BuiltInAdamOptions(FeedbackOptions):
     codec: CodecName = Field(default="sign", description="Codec for the momenta: one of `shoal list compress`.")
 
 
-class BuiltInAdam(Base):
+class BuiltInAdam(BaseMixing):
     """Keeps Adam's moments in `mixing_state`, averages them over workers and applies the step.
 
     An element whose v is zero never had a gradient while v was updated, and is left unchanged. Otherwise a sign codec,
@@ -40,8 +42,8 @@ class BuiltInAdam(Base):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        codec = parse(chosen(context, AdamOptions).codec)
-        self.mean_of = CodedSum(self.world, codec, feedback=True, clean=self.clean)
+        codec = parse(options_of(context, BuiltInAdamOptions).codec)
+        self.mean_of = CompressedSum(self.world, codec, feedback=True, clean=self.clean)
 
     def moment(self, block: Block, name: str) -> Tensor:
         return block.mixing_state.setdefault(name, torch.zeros_like(block.g))
@@ -68,7 +70,8 @@ class BuiltInAdam(Base):
 
     def momentum(self, block: Block, scale: float) -> Tensor:
         """``b1 m + (1 - b1) scale g`` as a new tensor; a copy of m if the gradient is skipped."""
-        beta, m = _options(block)["betas"][0], self.moment(block, M)
+        beta = _options(block)["betas"][0]
+        m = self.moment(block, M)
         if scale == 0.0:
             return m.clone()
         moved = m.mul(beta).add_(block.g, alpha=(1 - beta) * scale)

@@ -42,7 +42,9 @@ class Pieces:
         scales = torch.stack([tensor.norm() / max(1, len(tensor)) ** 0.5 for tensor in tensors])
         stacks = []
         for own, (positions, rows) in zip(self._stacks.values(), self.shapes, strict=True):
-            wide = torch.cat([self._turned(k, tensors[k].view(self._matrices[k]) / (scales[k] or 1.0)) for k in own], 1)
+            wide = torch.cat(
+                [self._oriented(k, tensors[k].view(self._matrices[k]) / (scales[k] or 1.0)) for k in own], 1
+            )
             padded = F.pad(wide, (0, positions * self._chunk - wide.shape[1]))
             stacks.append(padded.reshape(rows, positions, self._chunk).transpose(0, 1))
         return stacks, scales
@@ -54,14 +56,14 @@ class Pieces:
             widths = self._widths(own)
             wide = stack.transpose(0, 1).flatten(1)[:, : sum(widths)]
             for k, matrix in zip(own, wide.split(widths, 1), strict=True):
-                tensors[k] = self._turned(k, matrix).flatten() * scales[k]
+                tensors[k] = self._oriented(k, matrix).flatten() * scales[k]
         return torch.cat([tensors[k] for k in sorted(tensors)])
 
     def _widths(self, own: Sequence[int]) -> list[int]:
         return [max(self._matrices[k]) for k in own]
 
-    def _turned(self, k: int, matrix: Tensor) -> Tensor:
-        """Transposed, if tensor `k` has more rows than columns."""
+    def _oriented(self, k: int, matrix: Tensor) -> Tensor:
+        """`matrix`, transposed if tensor `k` has more rows than columns."""
         rows, columns = self._matrices[k]
         return matrix.T if rows > columns else matrix
 

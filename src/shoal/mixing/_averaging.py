@@ -14,17 +14,17 @@ from shoal.compress.none import is_dense
 from shoal.core.state import Block
 from shoal.core.world import Message, Owners, Payload, Peer, Tag, Task, dense
 from shoal.errors import Diverged, UserError
-from shoal.mixing._base import Base, topology_of
+from shoal.mixing._base import BaseMixing, topology_of
 from shoal.mixing._protocol import Context
 from shoal.mixing._residuals import rounds_met
-from shoal.mixing._two_hops import CodedSum
+from shoal.mixing._two_hops import CompressedSum
 from shoal.mixing.fit import GLOBAL_CODEC
 from shoal.topology import Topology, tree
 from shoal.utils.finite import finite
 
 
 @dataclass(frozen=True, slots=True)
-class Relay:
+class RelayNode:
     """This worker's place in one source's relay tree; `parent` is None at the source."""
 
     parent: Peer | None
@@ -32,7 +32,7 @@ class Relay:
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class MixingRow:
     """This worker's row of W(t): weights (including its own), out-neighbours and, if any, its averaging group.
 
     `relays` gives its place in each source's tree, or is None if all messages go directly.
@@ -41,14 +41,14 @@ class Row:
     takes: Mapping[Peer, float]
     gives: Sequence[Peer]
     group: Sequence[Peer] | None
-    relays: Mapping[Peer, Relay] | None = None
+    relays: Mapping[Peer, RelayNode] | None = None
 
     @property
     def alone(self) -> bool:
         return len(self.takes) == 1 and not self.gives
 
 
-class Averaging(Base):
+class Averaging(BaseMixing):
     """An algorithm whose workers have separate parameters and average them, over a topology or globally.
 
     Optimizer state stays local: also averaging Adam's second moments did not lower the loss.
@@ -60,9 +60,9 @@ class Averaging(Base):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.topology = topology_of(context) if self.traits.topology else context.topology
-        self._row: tuple[int, Owners, Row] | None = None
+        self._row: tuple[int, Owners, MixingRow] | None = None
 
-    def coded_sum(self, name: str) -> CodedSum | None:
+    def coded_sum(self, name: str) -> CompressedSum | None:
         """A global sum of parameter deltas in the codec `name`; None for "none".
 
         Raises:
@@ -76,30 +76,31 @@ class Averaging(Base):
             raise UserError(problem, key="mixing.codec", value=codec.name, hint='write mixing.name = "sparse-loco"')
         if self.topology is not None:
             raise UserError(GLOBAL_CODEC.why, key=GLOBAL_CODEC.key, value=codec.name, hint=GLOBAL_CODEC.mend)
-        return CodedSum(self.world, codec, feedback=True, number=rounds_met)
+        return CompressedSum(self.world, codec, feedback=True, number=rounds_met)
 
-    def row(self, owners: Owners, t: int) -> Row:
+    def row(self, owners: Owners, t: int) -> MixingRow:
         """This worker's row of W(t), cached for the step. Without a topology all owners form one group."""
         if self._row is None or self._row[0] != t or self._row[1] is not owners:
             where = (owners.peers, owners.island, t, self.world.me)
             if self.topology is None:
-                n, others = len(owners.peers), [peer for peer in owners.peers if peer != self.world.me]
-                row = Row(dict.fromkeys(owners.peers, 1 / n), others, owners.peers)
+                n = len(owners.peers)
+                others = [peer for peer in owners.peers if peer != self.world.me]
+                row = MixingRow(dict.fromkeys(owners.peers, 1 / n), others, owners.peers)
             else:
                 group = self.topology.group(*where)
                 relays = self._relays(self.topology, owners, t)
-                row = Row(self.topology.takes(*where), self.topology.gives(*where), group, relays)
+                row = MixingRow(self.topology.takes(*where), self.topology.gives(*where), group, relays)
             self._row = (t, owners, row)
         return self._row[2]
 
-    async def mix(self, block: Block, t: int, row: Row, source: Tensor | None = None) -> Tensor:
+    async def mix(self, block: Block, t: int, row: MixingRow, source: Tensor | None = None) -> Tensor:
         """This worker's row of ``W X`` as a new tensor, where X stacks every worker's `source` (default `block.x`).
 
         `source` must not be written until this returns.
         """
         return await self.exchange(block, Tag("mix", t, block.key), row, block.x if source is None else source)
 
-    async def exchange(self, block: Block, tag: Tag, row: Row, source: Tensor) -> Tensor:
+    async def exchange(self, block: Block, tag: Tag, row: MixingRow, source: Tensor) -> Tensor:
         """`mix` with an explicit tag, for steps with several rounds."""
         if row.group is not None and len(row.group) > 2 and not self.guard.robust:
             return await self.average(block, row.group, tag, source)
@@ -111,41 +112,42 @@ class Averaging(Base):
             await send
         return mixed
 
-    async def swap(self, tag: Tag, row: Row, body: Payload) -> tuple[dict[Peer, Message], Sequence[Task[None]]]:
+    async def swap(self, tag: Tag, row: MixingRow, body: Payload) -> tuple[dict[Peer, Message], Sequence[Task[None]]]:
         """Send `body` to the out-neighbours; return the received messages in peer order, and the pending sends."""
         if row.relays is not None:
             return await self._swap_by_relays(tag, row, row.relays, body)
         return await self.swap_direct(tag, row.gives, row.takes, body)
 
     async def _swap_by_relays(
-        self, tag: Tag, row: Row, relays: Mapping[Peer, Relay], body: Payload
+        self, tag: Tag, row: MixingRow, relays: Mapping[Peer, RelayNode], body: Payload
     ) -> tuple[dict[Peer, Message], Sequence[Task[None]]]:
         """`swap` through relays. A message is tagged with, and attributed to, its original source."""
         sends: list[Task[None]] = []
 
-        async def forward(owner: Peer, relay: Relay) -> Message:
-            its = Tag(tag.kind, tag.step, (*tag.part, owner))
+        async def forward(owner: Peer, relay: RelayNode) -> Message:
+            relay_tag = Tag(tag.kind, tag.step, (*tag.part, owner))
             held = body
             if relay.parent is not None:
-                held = (await self.world.recv(its, source=relay.parent)).body
-            sends.extend(self.world.spawn(self.world.send(to, its, held), "mix") for to in relay.children)
-            return Message(owner, its, held)
+                held = (await self.world.recv(relay_tag, source=relay.parent)).body
+            sends.extend(self.world.spawn(self.world.send(to, relay_tag, held), "mix") for to in relay.children)
+            return Message(owner, relay_tag, held)
 
         passing = {owner: self.world.spawn(forward(owner, relay), "mix") for owner, relay in sorted(relays.items())}
         messages = {owner: await task for owner, task in passing.items()}
         return {owner: messages[owner] for owner in sorted(row.takes) if owner != self.world.me}, sends
 
-    def _relays(self, topology: Topology, owners: Owners, t: int) -> Mapping[Peer, Relay] | None:
+    def _relays(self, topology: Topology, owners: Owners, t: int) -> Mapping[Peer, RelayNode] | None:
         """This worker's place in each owner's relay tree; None without relays."""
-        peers, me = owners.peers, self.world.me
+        peers = owners.peers
+        me = self.world.me
         if not getattr(topology, "relays", ()):
             return None
-        found: dict[Peer, Relay] = {}
+        found: dict[Peer, RelayNode] = {}
         for owner in peers:
             parents = tree(topology, peers, owners.island, t, owner)
             children = [child for child, parent in sorted(parents.items()) if parent == me]
             if owner == me or me in parents:
-                found[owner] = Relay(parents.get(me), children)
+                found[owner] = RelayNode(parents.get(me), children)
         return found
 
     async def average(
@@ -155,7 +157,7 @@ class Averaging(Base):
         tag: Tag,
         source: Tensor,
         *,
-        coded: CodedSum | None = None,
+        coded: CompressedSum | None = None,
         centre: Callable[[], Tensor] | None = None,
     ) -> Tensor:
         """The mean of `source` over `group`, by a collective on a copy, or by `coded` over all owners.
@@ -184,7 +186,8 @@ class Averaging(Base):
         def mean() -> Tensor:
             self._check_own(block, source, tag.step)
             reads = {peer: partial(message.one, source, finite=False) for peer, message in messages.items()}
-            every, alike = {self.world.me: lambda: source, **reads}, dict.fromkeys(group, 1.0)
+            every = {self.world.me: lambda: source, **reads}
+            alike = dict.fromkeys(group, 1.0)
             found = self.guard.mean(tag.step, every, alike, centre=centre())
             return found.to(block.g.dtype)
 
@@ -219,7 +222,7 @@ class Averaging(Base):
         if self.guard.on:
             self._check_own(block, source, t)
             received = self.guard.near(t, source, reads)
-            takes = among(takes, self.world.me, received)
+            takes = without_missing(takes, self.world.me, received)
             if self.guard.robust:
                 others = {peer: x.to(block.g.dtype) for peer, x in received.items()}
                 return self.guard.row(source.to(block.g.dtype), others, takes)
@@ -251,7 +254,7 @@ class Averaging(Base):
             raise Diverged(f"peer {self.world.me!r} at step {t}: the parameters of {block.spec.name} are not finite")
 
 
-def among(takes: Mapping[Peer, float], me: Peer, found: Mapping[Peer, Tensor]) -> Mapping[Peer, float]:
+def without_missing(takes: Mapping[Peer, float], me: Peer, found: Mapping[Peer, Tensor]) -> Mapping[Peer, float]:
     """The row `takes` without peers missing from `found`; their weight moves to `me`."""
     missing = [peer for peer in takes if peer != me and peer not in found]
     if not missing:

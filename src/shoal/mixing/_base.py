@@ -11,11 +11,10 @@ from pydantic import BaseModel
 from torch import Tensor
 
 from shoal.core.state import Block
-from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, Work
+from shoal.core.world import Key, Message, Owners, Payload, Peer, Tag, Task, Work
 from shoal.errors import UserError
 from shoal.mixing._guard import Guard
 from shoal.mixing._protocol import Context, Traits
-from shoal.mixing._reach import reach
 from shoal.topology import Topology
 
 OptionsT = TypeVar("OptionsT", bound=BaseModel)
@@ -23,7 +22,21 @@ T = TypeVar("T")
 
 
 def _nothing() -> Any:
-    """The default for `then` in `Base.step`."""
+    """The default for `then` in `BaseMixing.step`."""
+
+
+def reach(topology: Topology, owners: Owners, me: Peer, exchanges: int) -> dict[Peer, int]:
+    """Owner → its exchanges up to the last one whose message has affected `me`, which has completed `exchanges`. Each
+    exchange takes a worker's parameters one hop further."""
+    reached = {me: exchanges}
+    horizon = len(owners.peers) * topology.period(owners.peers, owners.island)  # enough for any path
+    for number in reversed(range(max(0, exchanges - horizon), exchanges)):
+        if len(reached) == len(owners.peers):
+            break
+        for peer in [*reached]:
+            for source in topology.takes(owners.peers, owners.island, number, peer):
+                reached.setdefault(source, number + 1)
+    return dict.fromkeys(owners.peers, 0) | reached
 
 
 def _reach_in(context: Context, exchanges: int) -> dict[Peer, int]:
@@ -32,14 +45,16 @@ def _reach_in(context: Context, exchanges: int) -> dict[Peer, int]:
     return reach(context.topology, context.blocks[0].owners, context.world.me, exchanges)
 
 
-class Base:
+class BaseMixing:
     """An algorithm that does nothing before or after the updates."""
 
     traits = Traits()
 
     def __init__(self, context: Context) -> None:
         self.context = context
-        self.world, self.blocks, self.gate = context.world, context.blocks, context.gate
+        self.world = context.world
+        self.blocks = context.blocks
+        self.gate = context.gate
         self._flight: dict[Key, Task[Any]] = {}
         """Bucket → the exchange that is in flight from one step to the next."""
         self._released: list[Block] = []
@@ -70,8 +85,8 @@ class Base:
         return done
 
     def reached(self, exchanges: int, peer: Peer) -> int:
-        """For `merged`: of this worker's `exchanges`, those of `peer` that have affected it. They are fewer if `peer`
-        is several hops away."""
+        """The number of exchanges of `peer` that have affected this worker after its own `exchanges`, for `merged`. It
+        is lower if `peer` is several hops away."""
         return self._reach(exchanges).get(peer, exchanges)
 
     def awaited(self, t: int) -> int:
@@ -111,13 +126,13 @@ class Base:
             vectors: bucket-sized vectors that `base` and `then` read or write, in addition to the update.
             timing: returned instead in a timing-only simulation.
         """
-        lent = self.context.local_step
+        local_step = self.context.local_step
         work = Work("update", touched_bytes=block.update_bytes + vectors * block.nbytes, lane="update")
-        if lent is None:
+        if local_step is None:
             return await self.world.run(partial(_step, block, base, scale, then), work, timing=cast(T, timing))
         if callable(base):
             base = await self.world.run(base, work)
-        await lent(block, base, scale)
+        await local_step(block, base, scale)
         return cast(T, None) if then is _nothing else await self.world.run(then, work)
 
     async def clip_and_step(self, block: Block, t: int, *, square: float | None = None) -> None:
@@ -161,6 +176,6 @@ def topology_of(context: Context) -> Topology:
     return context.topology
 
 
-def chosen(context: Context, kind: type[OptionsT]) -> OptionsT:
+def options_of(context: Context, kind: type[OptionsT]) -> OptionsT:
     """The context's options if they are a `kind`, else the defaults."""
     return context.options if isinstance(context.options, kind) else kind()

@@ -7,7 +7,7 @@ from torch import Tensor
 from shoal.core.state import Block
 
 
-class Borrowed:
+class RemoteBucket:
     """Frees and refills a bucket's parameters and gradient in place, since autograd's saved tensors share them.
 
     Torch cannot free a storage that NumPy has seen, as those of messages, digests and checkpoints have. The gradient is
@@ -55,7 +55,7 @@ class Borrowed:
 
 
 def _allocate(vector: Tensor) -> bool:
-    """Whether `vector` had been freed."""
+    """Allocate the storage of `vector` if it was freed, and return whether it was."""
     freed = not vector.untyped_storage().nbytes()
     if freed:
         vector.untyped_storage().resize_(vector.nbytes)

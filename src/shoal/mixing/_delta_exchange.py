@@ -15,12 +15,12 @@ from functools import cache, partial
 from torch import Tensor
 
 from shoal.core.world import Peer, Tag, Task
-from shoal.mixing._base import Base
+from shoal.mixing._base import BaseMixing
 from shoal.mixing._bounds import Bounds
 from shoal.mixing._delta_messages import Signs, decode, empty_rows, magnitudes_of, weighted_sum
 from shoal.mixing._delta_owners import chunks_of, overlap_of
 from shoal.mixing._delta_routes import Routes
-from shoal.mixing._flat import Span
+from shoal.mixing._flat import FlatRange
 from shoal.mixing._outer_step import OuterStep
 from shoal.mixing.agreed import OVERLAP
 
@@ -37,22 +37,22 @@ class Exchange(ABC):
     overlap = OVERLAP
     """The steps from the start of a round to its update."""
 
-    def __init__(self, mixing: Base, routes: Routes, bounds: Bounds) -> None:
+    def __init__(self, mixing: BaseMixing, routes: Routes, bounds: Bounds) -> None:
         self._world = mixing.world
         self._compute = mixing.compute
         self._routes = routes
         self._bounds = bounds
 
     @abstractmethod
-    def start(self, t: int, piece: Span, own: Signs) -> Task[Arrived]:
+    def start(self, t: int, piece: FlatRange, own: Signs) -> Task[Arrived]:
         """Run round `t` in the background. `own` is this machine's delta."""
 
     @abstractmethod
-    def update(self, t: int, piece: Span, arrived: Arrived) -> tuple[Tensor, list[slice]]:
+    def update(self, t: int, piece: FlatRange, arrived: Arrived) -> tuple[Tensor, list[slice]]:
         """The change of the agreed weights, with the same bits on all members, and the chunks whose updates it leaves
         out as faulty. Call it inside a computation."""
 
-    def _mean(self, t: int, span: Span, deltas: Arrived) -> tuple[Tensor, float]:
+    def _mean(self, t: int, span: FlatRange, deltas: Arrived) -> tuple[Tensor, float]:
         """The mean of the bounded `deltas`, weighted by their samples, and their usual size."""
         samples = {sender: delta.samples for sender, delta in deltas.items() if delta.samples}
         magnitudes = {sender: magnitudes_of(deltas[sender].rows, span) for sender in samples}
@@ -65,7 +65,7 @@ class Exchange(ABC):
 class OneHop(Exchange):
     FRAME_BYTES = 1 << 10
 
-    def start(self, t: int, piece: Span, own: Signs) -> Task[Arrived]:
+    def start(self, t: int, piece: FlatRange, own: Signs) -> Task[Arrived]:
         routes = self._routes
         tag = Tag(DELTAS, t)
         sends = routes.publish(tag, own) if self._world.me in routes.heads else []
@@ -81,7 +81,7 @@ class OneHop(Exchange):
 
         return self._world.spawn(gather(), DELTAS)
 
-    def update(self, t: int, piece: Span, arrived: Arrived) -> tuple[Tensor, list[slice]]:
+    def update(self, t: int, piece: FlatRange, arrived: Arrived) -> tuple[Tensor, list[slice]]:
         return self._mean(t, piece, arrived)[0], []
 
 
@@ -95,7 +95,7 @@ class TwoHops(Exchange):
 
     def __init__(
         self,
-        mixing: Base,
+        mixing: BaseMixing,
         routes: Routes,
         bounds: Bounds,
         outer_step: OuterStep,
@@ -112,7 +112,7 @@ class TwoHops(Exchange):
         """That for the latest round in which this worker owns a chunk."""
         self.overlap = overlap_of(period)
 
-    def start(self, t: int, piece: Span, own: Signs) -> Task[Arrived]:
+    def start(self, t: int, piece: FlatRange, own: Signs) -> Task[Arrived]:
         world = self._world
         routes = self._routes
         chunks = self._chunks(t % self._period)
@@ -132,7 +132,7 @@ class TwoHops(Exchange):
 
         return world.spawn(gather(), UPDATES)
 
-    async def _own(self, t: int, chunk: Span, own: Signs, earlier: Task[Signs] | None) -> Signs:
+    async def _own(self, t: int, chunk: FlatRange, own: Signs, earlier: Task[Signs] | None) -> Signs:
         """An owner's duty. It does not wait for the owner's passes, only for its `earlier` duty."""
         routes = self._routes
         me = self._world.me
@@ -157,7 +157,7 @@ class TwoHops(Exchange):
         routes.pass_on(Tag(UPDATES, t), me, update)
         return update
 
-    def update(self, t: int, piece: Span, arrived: Arrived) -> tuple[Tensor, list[slice]]:
+    def update(self, t: int, piece: FlatRange, arrived: Arrived) -> tuple[Tensor, list[slice]]:
         counted = {owner: update for owner, update in arrived.items() if update.samples}
         magnitudes = {owner: magnitudes_of(update.rows, piece) for owner, update in counted.items()}
         factors = self._bounds.updates(t, magnitudes, {owner: update.usual for owner, update in counted.items()})

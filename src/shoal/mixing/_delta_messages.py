@@ -17,7 +17,7 @@ from torch.nn import functional as F
 from shoal.compress.sign import Options, Sign
 from shoal.core.world import Message, Payload, dense
 from shoal.errors import BadMessage
-from shoal.mixing._flat import Span
+from shoal.mixing._flat import FlatRange
 from shoal.utils.gpu import to_device
 
 BLOCK = 512
@@ -88,7 +88,7 @@ def count_rows(numel: int) -> int:
     return -(-numel // BLOCK)
 
 
-def empty_rows(span: Span, *, numeric: bool) -> Tensor:
+def empty_rows(span: FlatRange, *, numeric: bool) -> Tensor:
     shape = count_rows(span.numel), SIGN_BYTES + span.dtype.itemsize
     return torch.empty(shape, dtype=torch.uint8, device="cpu" if numeric else "meta")
 
@@ -100,16 +100,16 @@ def encode(values: Tensor) -> Tensor:
     return torch.cat([signs, magnitudes.view(torch.uint8).view(len(signs), -1)], 1).cpu()
 
 
-def magnitudes_of(rows: Tensor, span: Span) -> Tensor:
+def magnitudes_of(rows: Tensor, span: FlatRange) -> Tensor:
     return rows[:, SIGN_BYTES:].flatten().clone().view(span.dtype)
 
 
-def decode(parts: Sequence[tuple[float, Tensor]], span: Span) -> Tensor:
+def decode(parts: Sequence[tuple[float, Tensor]], span: FlatRange) -> Tensor:
     """The vector of `span` that is these rows laid end to end, each multiplied by its factor."""
     return _decoded(parts, span)[: span.numel]
 
 
-def weighted_sum(terms: Sequence[tuple[float, Tensor]], span: Span) -> Tensor:
+def weighted_sum(terms: Sequence[tuple[float, Tensor]], span: FlatRange) -> Tensor:
     """Of the vectors of `span` with these weights and rows. All devices give the same bits: each term is exact, and
     they are added in their order."""
     total = torch.zeros(span.numel, dtype=span.dtype, device=span.device)
@@ -121,7 +121,7 @@ def weighted_sum(terms: Sequence[tuple[float, Tensor]], span: Span) -> Tensor:
     return total
 
 
-def _decoded(parts: Sequence[tuple[float, Tensor]], span: Span) -> Tensor:
+def _decoded(parts: Sequence[tuple[float, Tensor]], span: FlatRange) -> Tensor:
     """In whole blocks. A factor of 0 gives zeros, whatever the rows hold."""
     bits = torch.cat([rows[:, :SIGN_BYTES] for _, rows in parts]).flatten()
     scales = [magnitudes_of(rows, span) for _, rows in parts]

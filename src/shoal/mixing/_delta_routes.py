@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from shoal.core.world import Message, Payload, Peer, Tag, Task, World
 from shoal.errors import Late
 from shoal.mixing._delta_messages import Signs, empty_rows
-from shoal.mixing._flat import Span
+from shoal.mixing._flat import FlatRange
 from shoal.mixing._spares import Spares
 
 
@@ -55,7 +55,7 @@ class Routes:
         if self._followers:
             self.send(Tag(tag.kind, tag.step, (sender,)), signs, self._followers)
 
-    async def receive_for_machine(self, tag: Tag, sender: Peer, span: Span, *, hops: int) -> Signs:
+    async def receive_for_machine(self, tag: Tag, sender: Peer, span: FlatRange, *, hops: int) -> Signs:
         """What `sender` has published, or this machine's head has passed on."""
         if self.world.me != self.head:
             return await self.receive(Tag(tag.kind, tag.step, (sender,)), self.head, span, hops=hops + 1)
@@ -63,7 +63,7 @@ class Routes:
         self.pass_on(tag, sender, signs)
         return signs
 
-    async def receive(self, tag: Tag, source: Peer, span: Span, *, hops: int) -> Signs:
+    async def receive(self, tag: Tag, source: Peer, span: FlatRange, *, hops: int) -> Signs:
         """The signs of `span`, which have taken so many `hops`.
 
         Raises:

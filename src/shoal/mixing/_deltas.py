@@ -22,13 +22,13 @@ from torch import Tensor
 from shoal.core.state import Block
 from shoal.core.world import Payload, Peer, Tag, Task
 from shoal.errors import BadMessage, UserError
-from shoal.mixing._base import Base
+from shoal.mixing._base import BaseMixing
 from shoal.mixing._bounds import Bounds
 from shoal.mixing._delta_exchange import DELTAS, Arrived, Exchange, OneHop, TwoHops
 from shoal.mixing._delta_messages import SIGNS, Signs, decode, empty_rows, encode
 from shoal.mixing._delta_owners import piece_of
 from shoal.mixing._delta_routes import Routes
-from shoal.mixing._flat import Span, dtype_of
+from shoal.mixing._flat import FlatRange, dtype_of
 from shoal.mixing._outer_step import OuterStep
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._round_closing import RoundClosing
@@ -44,7 +44,7 @@ class _Round:
     after which a machine has started it."""
 
     number: int
-    piece: Span
+    piece: FlatRange
     own: Signs
     arrival: Task[Arrived]
     before: Tensor | None = None
@@ -52,7 +52,7 @@ class _Round:
     version: int = -1
 
 
-class StreamedDeltas(Base):
+class StreamedDeltas(BaseMixing):
     """It has one of its `Rounds` per step. All buckets change in one computation.
 
     Args:
@@ -165,7 +165,7 @@ class StreamedDeltas(Base):
         return len(self._applied) if is_current else 0
 
     def replaced(self) -> list[dict[Block, tuple[slice, Tensor]]]:
-        def by_bucket(piece: Span, before: Tensor) -> dict[Block, tuple[slice, Tensor]]:
+        def by_bucket(piece: FlatRange, before: Tensor) -> dict[Block, tuple[slice, Tensor]]:
             parts = zip(piece.cuts.items(), piece.split(before), strict=True)
             return {block: (cut, part) for (block, cut), part in parts}
 
@@ -217,7 +217,7 @@ class StreamedDeltas(Base):
         """Start the round `number` after step `t`, with this machine's delta if it `sends` one."""
         world = self.world
         cut = piece_of(self._numel, self._period, number)
-        piece = Span(self.blocks, cut.start, cut.stop, self._dtype)
+        piece = FlatRange(self.blocks, cut.start, cut.stop, self._dtype)
         samples = self.context.batch if sends and not self._is_spare else 0
         if len(self._devices) > 1:
             samples = await self._average_devices(number, piece, samples)
@@ -234,7 +234,7 @@ class StreamedDeltas(Base):
             self._routes.pass_on(tag, head, own)
         self._in_flight.append(_Round(number, piece, own, self._exchange.start(number, piece, own)))
 
-    def _encode(self, piece: Span) -> Tensor:
+    def _encode(self, piece: FlatRange) -> Tensor:
         values = piece.parameters_less(AGREED)
         for earlier in self._in_flight:
             if earlier.own.samples and (earlier.piece.start, earlier.piece.numel) == (piece.start, piece.numel):
@@ -272,7 +272,7 @@ class StreamedDeltas(Base):
 
     # ----------------------------------------------------------------------------------------- the devices of a machine
 
-    async def _average_devices(self, number: int, piece: Span, samples: int) -> int:
+    async def _average_devices(self, number: int, piece: FlatRange, samples: int) -> int:
         """Give this machine's devices their mean of `piece`, weighted by their `samples`. Returns the sum of those."""
         world = self.world
         others = [peer for peer in self._devices if peer != world.me]

@@ -23,7 +23,7 @@ LARGE = 1 << 20
 """Vector size at which codecs are assessed before the buckets are known."""
 
 
-def _known(name: str) -> str:
+def _checked_codec(name: str) -> str:
     try:
         return parse(name).name
     except ValueError as error:
@@ -32,11 +32,11 @@ def _known(name: str) -> str:
         ) from error
 
 
-CodecName = Annotated[str, AfterValidator(_known)]
+CodecName = Annotated[str, AfterValidator(_checked_codec)]
 """A codec with its options: ``"int8"``, ``"top-k/0.01"``, ``"random-k/0.1/plain"``."""
 
 
-class CodecOptions(registry.Options):
+class CompressionOptions(registry.Options):
     """Options of an algorithm that can compress its messages."""
 
     codec: CodecName = Field(
@@ -46,11 +46,11 @@ class CodecOptions(registry.Options):
     )
 
 
-class FeedbackOptions(CodecOptions):
+class FeedbackOptions(CompressionOptions):
     """Options of an algorithm that compresses with error feedback."""
 
     @model_validator(mode="after")
-    def _shrinks(self) -> Self:
+    def _check_contraction(self) -> Self:
         if getattr(self, "feedback", True) and parse(self.codec).contraction(LARGE) <= 0:
             why = f"error feedback would diverge with {self.codec}, which does not shrink the error"
             raise WrongValueError(why, 'write "sign", or "random-k/RATIO/plain"', key="codec")
@@ -66,11 +66,13 @@ def refuse_coarse(codec: str, *, below: float, why: str, hint: str) -> None:
         )
 
 
-class Coded:
+class BucketCodec:
     """Encodes and decodes bucket vectors for one peer. `hint` is the advice given if a vector is not finite."""
 
     def __init__(self, world: World, codec: Codec, *, hint: str = "lower optimizer.lr") -> None:
-        self.world, self.codec, self._hint = world, codec, hint
+        self.world = world
+        self.codec = codec
+        self._hint = hint
 
     def pack(self, block: Block, x: Tensor, t: int) -> Payload:
         """`x`, a vector of `block`, encoded; call it inside a computation.
@@ -80,7 +82,8 @@ class Coded:
         """
         body = self.pack_any(block, x, t)
         if not finite(x):  # checked last, because on a GPU it synchronises
-            me, name = self.world.me, block.spec.name
+            me = self.world.me
+            name = block.spec.name
             raise Diverged(f"peer {me!r} at step {t}: the vector to send for {name} is not finite; {self._hint}")
         return body
 
@@ -142,10 +145,11 @@ def tensors_of(message: Message, layout: Sequence[Tensor]) -> list[Tensor]:
     Raises:
         BadMessage: they differ from `layout` in number, shape or dtype, or are not finite.
     """
-    found, tag = message.body.tensors, message.tag
-    is_, should = ([(tuple(t.shape), t.dtype) for t in tensors] for tensors in (found, layout))
-    if is_ != should:
-        raise BadMessage(message.source, tag.step, f"{tag.kind}{tag.part}: got {is_[:8]}, expected {should}")
+    found = message.body.tensors
+    tag = message.tag
+    actual, expected = ([(tuple(t.shape), t.dtype) for t in tensors] for tensors in (found, layout))
+    if actual != expected:
+        raise BadMessage(message.source, tag.step, f"{tag.kind}{tag.part}: got {actual[:8]}, expected {expected}")
     if not all(finite(t) for t in found if t.is_floating_point()):
         raise BadMessage(message.source, tag.step, f"{tag.kind}{tag.part}: not finite")
     return [t.cpu() for t in found]

@@ -22,8 +22,8 @@ from torch import Tensor
 from shoal.compress import parse
 from shoal.core.state import Block
 from shoal.core.world import Key, Message, Owners, Payload, Peer, Tag, Task
-from shoal.mixing._base import Base, chosen, topology_of
-from shoal.mixing._encoding import CodecOptions, Coded
+from shoal.mixing._base import BaseMixing, options_of, topology_of
+from shoal.mixing._encoding import BucketCodec, CompressionOptions
 from shoal.mixing._protocol import Context, Traits
 from shoal.topology import Topology
 
@@ -40,7 +40,8 @@ class Neighbours:
 
     @classmethod
     def of(cls, topology: Topology, owners: Owners, me: Peer) -> Neighbours:
-        where, island = owners.peers, owners.island
+        where = owners.peers
+        island = owners.island
         steps = range(topology.period(where, island))
         rows = [topology.takes(where, island, t, me) for t in steps]
         targets = {peer for t in steps for peer in topology.gives(where, island, t, me)}
@@ -61,7 +62,7 @@ class _Flight:
     messages: Task[dict[Peer, Message]]
 
 
-class Estimates(Base):
+class Estimates(BaseMixing):
     """The shared step. A subclass defines the point to step from (`base`) and the vector to send (`outgoing`).
 
     State per bucket, in float32 for 16-bit parameters: ``LABEL.own`` is the estimate of this worker, and ``LABEL.N``
@@ -82,8 +83,8 @@ class Estimates(Base):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.topology = topology_of(context)
-        self.coded = Coded(self.world, parse(chosen(context, CodecOptions).codec), hint=self.hint)
-        self._first = Coded(self.world, DENSE, hint=self.hint) if self.exact_start else self.coded
+        self.coded = BucketCodec(self.world, parse(options_of(context, CompressionOptions).codec), hint=self.hint)
+        self._first = BucketCodec(self.world, DENSE, hint=self.hint) if self.exact_start else self.coded
         """Encodes the message that initialises the estimates."""
         self._pending: dict[Key, _Flight | None] = {}  # None: the estimates are up to date
         self._neighbours_by_owners: dict[tuple[Peer, ...], Neighbours] = {}
@@ -117,7 +118,8 @@ class Estimates(Base):
 
     async def _start(self, block: Block, t: int) -> None:
         """Initialise the estimates, unless they were restored for the same owners."""
-        state, among = block.mixing_state, _checksum(block.owners.peers)
+        state = block.mixing_state
+        among = _checksum(block.owners.peers)
         if self._name("own") in state:
             if int(state.get(self._name("among"), among)) == among:
                 self._pending[block.key] = None
@@ -133,7 +135,8 @@ class Estimates(Base):
             await self.step(block, scale=scale)
             return
         await self._receive(block)
-        base, then = partial(self.base, block, t), partial(self._encode, block, t)
+        base = partial(self.base, block, t)
+        then = partial(self._encode, block, t)
         size = self.coded.size(block.numel, block.g.dtype)
         body = await self.step(block, scale=scale, base=base, then=then, vectors=8, timing=size)
         self._launch(block, t + 1, body, opening=False)
@@ -145,13 +148,14 @@ class Estimates(Base):
 
     def estimate(self, block: Block, t: int) -> Tensor:
         """``sum_j W_ij(t) estimate_j`` as a new tensor; call it inside a computation."""
-        neighbours, state = self._neighbours(block), block.mixing_state
+        neighbours = self._neighbours(block)
+        state = block.mixing_state
         if neighbours.row is not None:
             return state[self._name("sum")].add(state[self._name("own")], alpha=neighbours.row[self.world.me])
         owners = block.owners
         mixed = torch.zeros_like(block.g)
         for peer, weight in sorted(self.topology.takes(owners.peers, owners.island, t, self.world.me).items()):
-            mixed.add_(state[self._of(block, peer)], alpha=weight)
+            mixed.add_(state[self._key_of(block, peer)], alpha=weight)
         return mixed
 
     def own(self, block: Block) -> Tensor:
@@ -161,7 +165,8 @@ class Estimates(Base):
     # ---------------------------------------------------------------- messages
 
     def _open(self, block: Block, t: int) -> Payload:
-        neighbours, state = self._neighbours(block), block.mixing_state
+        neighbours = self._neighbours(block)
+        state = block.mixing_state
         for name in [name for name in state if name.startswith(self._name(""))]:
             del state[name]
         held = (
@@ -186,7 +191,7 @@ class Estimates(Base):
     def after_send(self, block: Block) -> None:
         """Called after this worker's own estimate has changed."""
 
-    def _decoded(self, block: Block, body: Payload, coded: Coded) -> Tensor:
+    def _decoded(self, block: Block, body: Payload, coded: BucketCodec) -> Tensor:
         return block.layout.clear_padding(coded.unpack(body, block.g))
 
     def _launch(self, block: Block, t: int, body: Payload, *, opening: bool) -> None:
@@ -194,7 +199,8 @@ class Estimates(Base):
         self._pending[block.key] = _Flight(t, opening, task)
 
     async def _exchange(self, block: Block, t: int, body: Payload) -> dict[Peer, Message]:
-        neighbours, tag = self._neighbours(block), Tag(self.label, t, block.key)
+        neighbours = self._neighbours(block)
+        tag = Tag(self.label, t, block.key)
         messages, sends = await self.swap_direct(tag, neighbours.targets, neighbours.sources, body)
         for send in sends:
             await send
@@ -221,7 +227,7 @@ class Estimates(Base):
             if row is not None:
                 block.mixing_state[self._name("sum")].add_(got, alpha=b * row[peer])
             else:
-                _fold(block.mixing_state[self._of(block, peer)], got, a, b)
+                _fold(block.mixing_state[self._key_of(block, peer)], got, a, b)
 
     # ------------------------------------------------------------------- names
 
@@ -234,7 +240,7 @@ class Estimates(Base):
     def _name(self, name: str) -> str:
         return f"{self.label}.{name}"
 
-    def _of(self, block: Block, peer: Peer) -> str:
+    def _key_of(self, block: Block, peer: Peer) -> str:
         return self._name("own" if peer == self.world.me else str(block.owners.peers.index(peer)))
 
 
@@ -243,7 +249,8 @@ def _checksum(peers: Sequence[Peer]) -> int:
     return crc32("\n".join(peers).encode())
 
 
-def _fold(estimate: Tensor, after_send: Tensor, a: float, b: float) -> None:
+def _fold(estimate: Tensor, change: Tensor, a: float, b: float) -> None:
+    """``estimate <- a · estimate + b · change``, in place."""
     if a != 1.0:
         estimate.mul_(a)
-    estimate.add_(after_send, alpha=b)
+    estimate.add_(change, alpha=b)

@@ -35,8 +35,12 @@ async def sum_by_factors(
         PeerLost, Late: as `World.send` and `World.recv`.
         BadMessage: a peer's factors have another width.
     """
-    peers, width, planned = block.owners.peers, sum(_widths(block)), block.spec.rows
-    at, n, item = peers.index(world.me), len(peers), block.wire.element_size()
+    peers = block.owners.peers
+    width = sum(_widths(block))
+    planned = block.spec.rows
+    at = peers.index(world.me)
+    n = len(peers)
+    item = block.wire.element_size()
     verify = otherwise is not None
     if n == 1 and verify:
         await world.run(block.take_factors, Work("factors", lane="update"))
@@ -46,19 +50,22 @@ async def sum_by_factors(
     packing = Work("factors", touched_bytes=2.0 * item * sizes[world.me] + verify * block.wire_nbytes, lane="update")
     known = {world.me: await world.run(partial(_packed, block, verify), packing, timing=block.wire)}
     for turn in range(n - 1):
-        tag, goes, comes = Tag("reduce", t, (*block.key, turn)), peers[at - turn], peers[at - turn - 1]
-        body = dense(known[goes]) if world.numeric else only_bytes(item * sizes[goes])
+        tag = Tag("reduce", t, (*block.key, turn))
+        outgoing = peers[at - turn]
+        incoming = peers[at - turn - 1]
+        body = dense(known[outgoing]) if world.numeric else only_bytes(item * sizes[outgoing])
         send = world.spawn(world.send(peers[(at + 1) % n], tag, body), tag.kind)
         message = await world.recv(tag, source=peers[at - 1])
         if world.numeric:
-            came = sum(tensor.numel() for tensor in message.body.tensors)
-            valid = (verify and not came) or (came >= _tail(block) and (came - _tail(block)) % width == 0)
-            known[comes] = message.one(block.wire[:1].expand(came if valid else sizes[comes]), finite=False)
+            received = sum(tensor.numel() for tensor in message.body.tensors)
+            valid = (verify and not received) or (received >= _tail(block) and (received - _tail(block)) % width == 0)
+            known[incoming] = message.one(block.wire[:1].expand(received if valid else sizes[incoming]), finite=False)
         await send
     if otherwise is not None and not all(map(len, known.values())):
         await otherwise()
         return
-    flops, touched = 2.0 * sum(planned) * block.numel, block.wire_nbytes + item * sum(sizes.values())
+    flops = 2.0 * sum(planned) * block.numel
+    touched = block.wire_nbytes + item * sum(sizes.values())
     await world.run(partial(_multiply, block, known), Work("reduce", flops=flops, touched_bytes=touched, lane="update"))
 
 
@@ -75,7 +82,8 @@ def _tail(block: Block) -> int:
 def _packed(block: Block, verify: bool) -> Tensor:
     """Take the recorded factors from `block`, and flatten them row by row, followed by the tail. Empty if they fail
     the check."""
-    noted, tail = block.take_factors(), block.wire[block.numel :]
+    noted = block.take_factors()
+    tail = block.wire[block.numel :]
     if verify and not all(_is_product(g, own) for (_, g), own in zip(block.pieces(block.g), noted, strict=True)):
         return tail.new_zeros(0)
     if not noted[0]:  # a worker without samples
@@ -95,7 +103,8 @@ def _is_product(gradient: Tensor, factors: Sequence[tuple[Tensor, Tensor]]) -> b
 
 
 def _multiply(block: Block, known: Mapping[Peer, Tensor]) -> None:
-    widths, tail = _widths(block), _tail(block)
+    widths = _widths(block)
+    tail = _tail(block)
     parts = [known[peer] for peer in block.owners.peers]
     x, *made = torch.cat([part[:-tail] for part in parts]).view(-1, sum(widths)).split(widths, dim=1)
     for (_, gradient), g in zip(block.pieces(block.g), made, strict=True):

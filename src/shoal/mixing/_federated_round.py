@@ -23,15 +23,19 @@ from shoal.core.world import Message, Payload, Peer, Tag, World
 from shoal.errors import BadMessage, PeerLost
 
 KIND = "round"
-OFFER, INVITATION, UPDATE, RESULT, MEAN = "offer", "invitation", "update", "result", "mean"
+OFFER = "offer"
+INVITATION = "invitation"
+UPDATE = "update"
+RESULT = "result"
+MEAN = "mean"
 """The second element of each message's `Tag.part`."""
 SPENT = -1.0
 """The offer of a member whose privacy budget is spent."""
 
 
 @dataclass(frozen=True, slots=True)
-class Invitation:
-    """What a member knows after the offers.
+class RoundInvitation:
+    """The aggregator's answer to a member's offer.
 
     Args:
         share: its part of the total weight; 0.0 if it is not to send an update.
@@ -46,8 +50,8 @@ class Invitation:
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
-    """How a round has ended: with the `mean` of so many `updates`, or without one because they were too few.
+class RoundResult:
+    """The outcome of a round: the `mean` and the number of `updates` in it, or no mean because they were too few.
 
     In an elastic run it also names the `contributors` of those updates.
     """
@@ -58,46 +62,54 @@ class Result:
     contributors: tuple[Peer, ...] = ()
 
 
-class Round:
+class FederatedRound:
     """One member's side of the round that ends with step `t`."""
 
     def __init__(self, world: World, peers: Sequence[Peer], t: int) -> None:
-        self._world, self.peers, self.t = world, peers, t
+        self._world = world
+        self.peers = peers
+        self.t = t
         self.aggregator = peers[0]
         self.aggregates = world.me == self.aggregator
 
     def tag(self, what: str) -> Tag:
         return Tag(KIND, self.t, (self._world.members.epoch, what))
 
-    async def offer(self, weight: float, *, fewest: int, sampled: Sequence[Peer], early: bool = False) -> Invitation:
+    async def offer(
+        self, weight: float, *, fewest: int, sampled: Sequence[Peer], early: bool = False
+    ) -> RoundInvitation:
         """Offer an update of this `weight`; 0.0 for none, or `SPENT`.
 
         Args:
             early: every offer is accepted without an invitation, so members do not learn their true shares.
         """
-        world, mine = self._world, torch.tensor([weight], dtype=torch.float64)
+        world = self._world
+        mine = torch.tensor([weight], dtype=torch.float64)
         found = await collect(world, self.peers, self.tag(OFFER), mine)
         if found is None:
             if weight <= 0 or early:
-                return Invitation(float(weight > 0), {})
+                return RoundInvitation(float(weight > 0), {})
             message = await world.recv(self.tag(INVITATION), source=self.aggregator)
             share = float(message.one(mine)) if world.numeric else float(len(sampled) >= fewest)
             if not 0 <= share <= 1:
                 raise BadMessage(self.aggregator, self.t, f"{KIND}: a share of {share:g}")
-            return Invitation(share, {})
+            return RoundInvitation(share, {})
         offered = {peer: float(each) for peer, each in zip(self.peers, found, strict=True)}
         offered = offered if world.numeric else dict.fromkeys(sampled, 1.0)
         for peer, each in offered.items():
             if not math.isfinite(each):
                 raise BadMessage(peer, self.t, f"{KIND}: a weight of {each:g}")
         weights = {peer: each for peer, each in offered.items() if each > 0}
-        invited, total = weights if len(weights) >= fewest else {}, sum(weights.values())
+        invited = weights if len(weights) >= fewest else {}
+        total = sum(weights.values())
         shares = {peer: invited.get(peer, 0.0) / total for peer in weights}
         for peer in () if early else shares:
             await self._send(peer, INVITATION, to_payload(torch.tensor([shares[peer]], dtype=torch.float64)))
-        return Invitation(shares.get(world.me, 0.0), invited, len(weights), [*offered.values()].count(SPENT))
+        return RoundInvitation(shares.get(world.me, 0.0), invited, len(weights), [*offered.values()].count(SPENT))
 
-    async def announce(self, updates: int, spent: int, mean: Payload | None, contributors: Sequence[Peer]) -> Result:
+    async def announce(
+        self, updates: int, spent: int, mean: Payload | None, contributors: Sequence[Peer]
+    ) -> RoundResult:
         """As the aggregator, send the result to all members."""
         flags = self._flags(contributors)
         numbers = to_payload(torch.tensor([updates, spent, mean is not None, *flags]))
@@ -110,16 +122,16 @@ class Round:
         for task in [self._world.spawn(send(peer), KIND) for peer in self.peers[1:]]:
             await task
         message = None if mean is None else Message(self.aggregator, self.tag(MEAN), mean)
-        return Result(updates, spent, message, tuple(compress(self.peers, flags)))
+        return RoundResult(updates, spent, message, tuple(compress(self.peers, flags)))
 
-    async def result(self, *, fewest: int, sampled: Sequence[Peer]) -> Result:
+    async def result(self, *, fewest: int, sampled: Sequence[Peer]) -> RoundResult:
         """As any other member, wait for the result."""
         world = self._world
         message = await world.recv(self.tag(RESULT), source=self.aggregator)
         assumed = torch.tensor([len(sampled), 0, len(sampled) >= fewest, *self._flags(sampled)])
         updates, spent, follows, *flags = (read(message, assumed) if world.numeric else assumed).tolist()
         mean = await world.recv(self.tag(MEAN), source=self.aggregator) if follows else None
-        return Result(updates, spent, mean, tuple(compress(self.peers, flags)))
+        return RoundResult(updates, spent, mean, tuple(compress(self.peers, flags)))
 
     def _flags(self, contributors: Sequence[Peer]) -> list[bool]:
         """For each member of an elastic run, whether it is one of the `contributors`."""

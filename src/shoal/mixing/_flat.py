@@ -1,4 +1,5 @@
-"""A range of the vector that a worker's buckets form together. Its operators do not grow with their number."""
+"""A range of the vector that a worker's buckets form together. The number of operators that act on it does not grow
+with the number of buckets."""
 
 from __future__ import annotations
 
@@ -13,11 +14,11 @@ from shoal.utils.torch_private import add_each, copy_each
 
 
 def dtype_of(blocks: Sequence[Block]) -> torch.dtype:
-    """One that holds the gradients of all `blocks`."""
+    """A dtype that can hold the gradients of all `blocks`, at least float32."""
     return reduce(torch.promote_types, {block.g.dtype for block in blocks}, torch.float32)
 
 
-class Span:
+class FlatRange:
     """The elements from `start` to `stop` of `blocks` laid end to end. Call its methods inside a computation.
 
     A `key` names a vector of `Block.mixing_state`. Flat vectors have the `dtype`, and are on the first bucket's device.
@@ -39,7 +40,7 @@ class Span:
 
     @cached_property
     def cuts(self) -> dict[Block, slice]:
-        """Its part of each bucket that it touches."""
+        """Each bucket that this range overlaps → the slice of it that the range covers."""
         cuts: dict[Block, slice] = {}
         start = self.start
         for block in self._blocks:
@@ -49,8 +50,8 @@ class Span:
             start -= block.numel
         return cuts
 
-    def part(self, cut: slice) -> Span:
-        return Span(self._blocks, self.start + cut.start, self.start + cut.stop, self.dtype)
+    def part(self, cut: slice) -> FlatRange:
+        return FlatRange(self._blocks, self.start + cut.start, self.start + cut.stop, self.dtype)
 
     def split(self, values: Tensor) -> list[Tensor]:
         """The flat `values` by bucket, each on that bucket's device."""

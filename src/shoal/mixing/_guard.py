@@ -45,7 +45,7 @@ Read = Callable[[], Tensor]
 """Returns the vector of a message, or raises `BadMessage`."""
 
 
-def _known(text: str) -> str:
+def _checked_mean(text: str) -> str:
     name, slash, number = text.partition("/")
     if name not in MEANS:
         raise WrongValueError("there is no such mean", schema.nearest(name, list(MEANS)))
@@ -67,7 +67,7 @@ def _known(text: str) -> str:
 class GuardOptions(registry.Options):
     """Options of an algorithm that reads contributions individually."""
 
-    mean: Annotated[str, AfterValidator(_known)] = Field(
+    mean: Annotated[str, AfterValidator(_checked_mean)] = Field(
         default="plain",
         description='How contributions are averaged: "plain", "guarded", "centred-clipping[/RADIUS]" or'
         ' "trimmed-mean/SHARE". See "Robust aggregation" in docs/reference/mixing.md.',
@@ -75,7 +75,7 @@ class GuardOptions(registry.Options):
 
 
 class Guard:
-    """Call every method except `flush` inside a computation.
+    """Checks and averages the contributions of other workers. Call every method except `flush` inside a computation.
 
     Args:
         mean: see `GuardOptions`.
@@ -93,7 +93,7 @@ class Guard:
         self._exclusions: deque[tuple[Peer, int, str]] = deque()
 
     def near(self, t: int, own: Tensor, others: Mapping[Peer, Read]) -> dict[Peer, Tensor]:
-        """The parameters of `others` that are usable next to `own`, in peer order."""
+        """The parameters of `others` that are finite and not far larger than `own`, in peer order."""
         usual = max(length(own), SMALL * math.sqrt(own.numel()))
         vectors = self._read(t, others)
         return self._filter_by_norm(

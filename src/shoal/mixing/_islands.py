@@ -54,7 +54,8 @@ class Islands(WorldView):
 
     async def recv(self, tag: Tag, *, source: Peer, within: float | None = None) -> Message:
         """As `World.recv`; every device of the island receives the same bits."""
-        bridge, inside = self._bridge(self.me, tag), Tag(SPREAD, tag.step, (tag.kind, source, *tag.part))
+        bridge = self._bridge(self.me, tag)
+        inside = Tag(SPREAD, tag.step, (tag.kind, source, *tag.part))
         if self._world.me != bridge:
             message = await self._world.recv(inside, source=bridge, within=within)
         else:
@@ -73,7 +74,8 @@ class Islands(WorldView):
         order: Sequence[Key] = (),
     ) -> None:
         """As `World.collective`, among the bridges. These change at every step, so `order` is ignored."""
-        bridge, inside = self._bridge(self.me, tag), Tag(SPREAD, tag.step, (tag.kind, *tag.part))
+        bridge = self._bridge(self.me, tag)
+        inside = Tag(SPREAD, tag.step, (tag.kind, *tag.part))
         size = x.numel() * x.element_size() if nbytes is None else nbytes
         if self._world.me == bridge:
             await self._world.collective(op, x, [self._bridge(peer, tag) for peer in peers], tag, nbytes=nbytes)
@@ -102,7 +104,8 @@ class IslandBlock:
     """A view of a bucket whose owners are the islands."""
 
     def __init__(self, block: Block, owners: Owners) -> None:
-        self._block, self.owners = block, owners
+        self._block = block
+        self.owners = owners
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._block, name)

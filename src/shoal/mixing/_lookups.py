@@ -22,12 +22,12 @@ LARGEST_SHARE = 0.5
 
 
 def lookup_bytes(spec: BlockSpec) -> int:
-    """The most that one contributor's rows take."""
+    """The most bytes that one contributor's rows take."""
     return 0 if spec.head is None else spec.head.rows * (4 * spec.slices[0].shape[1] + 8)
 
 
 def sends_head_early(spec: BlockSpec, encoded_bytes: int, contributors: int) -> bool:
-    """Whether it pays for a bucket of `encoded_bytes`."""
+    """Whether sending the head's gradient early pays, for a bucket of `encoded_bytes`."""
     return contributors > 1 and 0 < contributors * lookup_bytes(spec) <= LARGEST_SHARE * encoded_bytes
 
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from shoal.core.state import Block
 from shoal.core.world import Message, Payload, dense
 from shoal.errors import BadMessage
-from shoal.mixing._encoding import Coded
+from shoal.mixing._encoding import BucketCodec
 from shoal.mixing._guard import Guard
 
 NUMBERS = torch.frombuffer(bytearray(16), dtype=torch.float64)
@@ -21,10 +21,14 @@ first call decides on huge pages for all forked workers."""
 
 
 class Merge:
-    """If `rda` is set, merges by the function `rda`, except for parameters that match a pattern in `plain`."""
+    """Merges the deltas of a round by their weighted mean. If `rda` is set it uses the function `rda` instead, except
+    for parameters that match a pattern in `plain`."""
 
-    def __init__(self, contributions: Coded, guard: Guard, *, rda: bool, plain: Sequence[str]) -> None:
-        self._coded, self._guard, self._rda, self._plain = contributions, guard, rda, plain
+    def __init__(self, contributions: BucketCodec, guard: Guard, *, rda: bool, plain: Sequence[str]) -> None:
+        self._coded = contributions
+        self._guard = guard
+        self._rda = rda
+        self._plain = plain
 
     def __call__(self, block: Block, contributions: Sequence[Message]) -> Tensor:
         """The merged delta of `contributions`, given in peer order. An active guard excludes unusable ones."""
@@ -35,7 +39,8 @@ class Merge:
         if self._guard.robust:
             return block.layout.clear_padding(self._guard.mean(t, reads, weights, centre=torch.zeros_like(block.g)))
         found = self._guard.usable(t, reads, weights) if self._guard.on else {p: read() for p, read in reads.items()}
-        moved, shares = list(found.values()), [weights[peer] for peer in found]
+        moved = list(found.values())
+        shares = [weights[peer] for peer in found]
         total = weighted_mean(moved, shares) if moved else torch.zeros_like(block.g)
         if self._rda and len(moved) > 1:
             pieces = [block.pieces(vector) for vector in moved]

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from shoal.core.state import Block
 from shoal.mixing._delta_messages import decode, encode, magnitudes_of
-from shoal.mixing._flat import Span
+from shoal.mixing._flat import FlatRange
 from shoal.utils.finite import finite
 
 VELOCITY = "adaptive.velocity"
@@ -40,7 +40,7 @@ class OuterStep:
             elif VELOCITY not in block.mixing_state:
                 block.mixing_state[VELOCITY] = torch.zeros(block.numel, dtype=block.g.dtype, device=block.g.device)
 
-    def take(self, t: int, chunk: Span, mean: Tensor) -> Tensor:
+    def take(self, t: int, chunk: FlatRange, mean: Tensor) -> Tensor:
         """The rows of the owner's update in round `t`. `mean` is overwritten."""
         velocity = None
         if self._has_momentum(t):
@@ -56,7 +56,7 @@ class OuterStep:
             chunk.write(VELOCITY, velocity if is_finite else velocity.zero_())
         return rows
 
-    def follow(self, t: int, piece: Span, update: Tensor, own: slice | None) -> None:
+    def follow(self, t: int, piece: FlatRange, update: Tensor, own: slice | None) -> None:
         """Follow the momentum of the other owners of `piece`, whose `update` is being applied."""
         if not self._has_momentum(t):
             return

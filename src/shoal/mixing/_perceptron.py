@@ -44,7 +44,8 @@ def fit(
     A fifth of the rows is held out, and the weights that are best on it are kept, which may be the initial ones.
     """
     order = torch.randperm(inputs.shape[-2], generator=generator)
-    held_out, training = order[: min(batch, len(order) // 5)], order[len(order) // 5 :]
+    held_out = order[: min(batch, len(order) // 5)]
+    training = order[len(order) // 5 :]
     if not len(held_out):
         return
     weights = [weight for network in networks for weight in network.weights]
@@ -55,13 +56,15 @@ def fit(
             x = network(x)
         return (x - targets[..., rows, :]).square().mean()
 
-    lowest, best = float(error(held_out)), [weight.clone() for weight in weights]
+    lowest = float(error(held_out))
+    best = [weight.clone() for weight in weights]
     optimizer = torch.optim.Adam([weight.requires_grad_() for weight in weights], lr=lr)
     for _ in range(steps):
         descend(optimizer, lambda: error(training[torch.randint(len(training), (batch,), generator=generator)]))
         with torch.no_grad():
             if (found := float(error(held_out))) < lowest:
-                lowest, best = found, [weight.clone() for weight in weights]
+                lowest = found
+                best = [weight.clone() for weight in weights]
     for weight, value in zip(weights, best, strict=True):
         weight.requires_grad_(False).copy_(value)
 

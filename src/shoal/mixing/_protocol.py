@@ -64,7 +64,7 @@ class Traits:
     vectors: int = 0  # bucket-sized vectors kept in addition to parameters, gradient and optimizer state
     agrees: bool = True  # replicas converge to consensus; otherwise each worker trains a separate model
     gradients: bool = False  # exchanges gradients before the local step, rather than parameters
-    lends: bool = False  # takes local steps through `Base.step`, so the wrapper can use the loop's own optimizer
+    lends: bool = False  # takes local steps through `BaseMixing.step`, so the wrapper can use the loop's own optimizer
     asynchronous: bool = False  # workers may be steps apart; a loop starts a step as soon as the last one is done
     common_count: bool = False  # workers claim batches from one queue, and may have several in a step, or none
     alone: bool = False  # no worker waits for another within a step, and exchanges in flight may be abandoned

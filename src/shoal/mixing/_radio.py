@@ -9,13 +9,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 Array = NDArray[np.float64]
-DEADLINES, BISECTIONS = 512, 48
+DEADLINES = 512
+BISECTIONS = 48
 TINY_S = 1e-12
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Device:
-    """A round with batch size b and channel share s takes it ``fixed_s + b * sample_s + upload_s / s``."""
+class EdgeDevice:
+    """A member whose round takes ``fixed_s + b * sample_s + upload_s / s``, with batch size b and channel share s."""
 
     sample_s: float
     fixed_s: float = 0.0
@@ -33,7 +34,7 @@ class Allocation:
     finish_s: float
 
 
-def allocate(devices: Sequence[Device], overhead_s: float = 0.0) -> Allocation:
+def allocate(devices: Sequence[EdgeDevice], overhead_s: float = 0.0) -> Allocation:
     """Maximise ``sqrt(total batch) / (finish time + overhead_s)``, up to the rounding of batch sizes.
 
     For a given finish time the largest total batch leaves each device a time ``level * sqrt(upload_s * sample_s)`` for
@@ -59,12 +60,12 @@ def allocate(devices: Sequence[Device], overhead_s: float = 0.0) -> Allocation:
     return Allocation(candidates[best].astype(int).tolist(), shares.tolist(), float(finish[best]))
 
 
-def finish_time(devices: Sequence[Device], batches: Sequence[int]) -> float:
-    """When the uploads are complete, with these batch sizes and the best shares."""
+def finish_time(devices: Sequence[EdgeDevice], batches: Sequence[int]) -> float:
+    """The time at which the uploads are complete, with these batch sizes and the best shares."""
     return float(_finish(devices, np.array([batches], dtype=np.float64))[0])
 
 
-def _finish(devices: Sequence[Device], batches: Array) -> Array:
+def _finish(devices: Sequence[EdgeDevice], batches: Array) -> Array:
     sample_s, fixed_s, upload_s, _, _ = _columns(devices)
     computing = fixed_s + sample_s * batches
 
@@ -74,7 +75,7 @@ def _finish(devices: Sequence[Device], batches: Array) -> Array:
     return _lowest(fits, computing.max(1), computing.max(1) + upload_s.sum() + TINY_S)
 
 
-def _columns(devices: Sequence[Device]) -> Array:
+def _columns(devices: Sequence[EdgeDevice]) -> Array:
     columns = np.array([astuple(device) for device in devices], dtype=np.float64).T
     columns[0] = columns[0].clip(min=TINY_S)
     return columns
@@ -89,5 +90,6 @@ def _lowest(holds: Callable[[Array], NDArray[np.bool_]], low: Array, high: Array
     for _ in range(BISECTIONS):
         middle = (low + high) / 2
         true = holds(middle)
-        low, high = np.where(true, low, middle), np.where(true, middle, high)
+        low = np.where(true, low, middle)
+        high = np.where(true, middle, high)
     return high

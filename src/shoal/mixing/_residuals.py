@@ -14,7 +14,8 @@ from torch import Tensor
 from shoal.core.state import Block
 from shoal.core.world import Key, World
 
-WAITS, NUMBER = "waits.", "waits-of"
+PENDING = "waits."
+NUMBER = "waits-of"
 """State keys: the prefix of a pending residual, and the number of the exchange that produced it."""
 
 
@@ -36,19 +37,24 @@ class Residuals:
     """
 
     def __init__(self, world: World, number: Callable[[Block, int], int]) -> None:
-        self._world, self._number = world, number
+        self._world = world
+        self._number = number
         self._retired: dict[tuple[Key, str], Tensor] = {}
         """The memory of residuals that were replaced or discarded, for the next pending ones."""
 
     def begin(self, block: Block, t: int) -> None:
         """Start an exchange: commit the pending residuals, or discard them if this is a retry."""
-        state, number = block.mixing_state, self._number(block, t)
+        state = block.mixing_state
+        number = self._number(block, t)
         last = state.pop(NUMBER, None)
-        for name in [name for name in state if name.startswith(WAITS)]:
-            retired, plain = state.pop(name), name.removeprefix(WAITS)
+        for name in [name for name in state if name.startswith(PENDING)]:
+            pending = state.pop(name)
+            plain = name.removeprefix(PENDING)
             if last is not None and int(last) != number:
-                state[plain], retired = retired, self.of(block, plain)
-            self._retired[block.key, plain] = retired
+                self._retired[block.key, plain] = self.of(block, plain)
+                state[plain] = pending
+            else:
+                self._retired[block.key, plain] = pending
         if self._world.open:
             state[NUMBER] = torch.tensor(number)
 
@@ -58,16 +64,17 @@ class Residuals:
             block.mixing_state[name] = torch.zeros_like(block.g)
         return block.mixing_state[name]
 
-    def keep(self, block: Block, name: str, left: Tensor, cut: slice = slice(None)) -> Tensor:
-        """Record `left` as this exchange's residual for the elements `cut`; return the whole new residual.
+    def keep(self, block: Block, name: str, residual: Tensor, cut: slice = slice(None)) -> Tensor:
+        """Record this exchange's `residual` for the elements `cut`; return the whole new residual.
 
-        An exchange may record several cuts. `left` is copied.
+        An exchange may record several cuts. `residual` is copied.
         """
-        old, state = self.of(block, name), block.mixing_state
-        key = WAITS + name if self._world.open else name
+        old = self.of(block, name)
+        state = block.mixing_state
+        key = PENDING + name if self._world.open else name
         if key not in state:
             retired = self._retired.pop((block.key, name), None)
             pending = torch.empty_like(old) if retired is None else retired
             state[key] = pending if cut == slice(None) else pending.copy_(old)
-        state[key][cut] = left
+        state[key][cut] = residual
         return state[key]

@@ -24,10 +24,11 @@ from shoal.mixing._delta_routes import Routes
 SLACK_S = 20.0
 """The most by which a member's steps are ahead of its rounds, and its rounds ahead of its steps."""
 SLACK_SHARE = 0.05
-"""The same, as a share of the run. A link that has failed for good is only noticed once the slack is used up."""
+"""The most slack, as a share of the run's steps. A link that has failed for good is only noticed once the slack is used
+up."""
 GRACE = 0.25
 STALL = 2.0
-"""In usual steps: by how much a wait may prolong one, and after how many the slowest member has stalled."""
+"""A wait may prolong a step by `GRACE` usual steps, and the slowest member has stalled after `STALL` of them."""
 GIVEN_BACK = 0.05
 """The steps of lead that a member gives back per step."""
 FEWEST_STEPS = 3
@@ -50,7 +51,7 @@ class RoundClosing:
         self._most_slack = math.inf if steps is None else SLACK_SHARE * steps
         self._durations = deque[float](maxlen=RECENT_STEPS)
         self._ended_at: float | None = None
-        """When the previous step ended."""
+        """The time at which the previous step ended."""
         self._slowest = -1
         self._advanced_at = world.now()
         """The step of the slowest member, as the rounds tell it, and when this member saw it rise."""

@@ -8,7 +8,8 @@ from typing import cast
 from shoal.core.world import Message, Payload, Peer
 from shoal.errors import BadMessage
 
-LEARNT, ROUND = "learnt", "round"
+CONTRIBUTION = "learnt"
+ROUND = "round"
 """Message kinds of a contribution and of a round's result."""
 MERGED = "merged"
 """The codec name of a result that is sent merged, because the contributions together would be larger."""
@@ -42,7 +43,8 @@ def join_contributions(contributions: Sequence[Message], codec: str) -> Payload:
 
 def split_contributions(message: Message, peers: Sequence[Peer]) -> list[Message]:
     """The contributions in an unmerged result, each attributed to its worker among `peers`."""
-    body, indices = message.body, parse_round(message)[2]
+    body = message.body
+    indices = parse_round(message)[2]
     size, rest = divmod(len(body.tensors), max(1, len(indices)))
     if rest or not indices or not all(0 <= k < len(peers) for k in indices):
         raise BadMessage(message.source, message.tag.step, f"{ROUND}: {len(body.tensors)} tensors of {len(indices)}")

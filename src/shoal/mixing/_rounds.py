@@ -19,7 +19,7 @@ from torch import Tensor
 from shoal.core.state import Block
 from shoal.core.world import Message, Peer, Task, World, patiently
 from shoal.errors import Late
-from shoal.mixing._round_messages import LEARNT, ROUND
+from shoal.mixing._round_messages import CONTRIBUTION, ROUND
 
 DEADLINE_S = 600.0
 """How long a replay waits for a contribution that counted in the recorded run."""
@@ -59,82 +59,88 @@ class Syncer:
         wait_s: Callable[[float], float],
         broadcast: Callable[[int, int, Sequence[Message]], None],
     ) -> None:
-        self._world, self._block, self._peers = world, block, block.owners.peers
-        self._quorum, self._wait_s, self._broadcast = min(quorum, len(self._peers)), wait_s, broadcast
+        self._world = world
+        self._block = block
+        self._peers = block.owners.peers
+        self._quorum = min(quorum, len(self._peers))
+        self._wait_s = wait_s
+        self._broadcast = broadcast
         self._contributions: dict[Peer, Message] = {}
         self._received = dict.fromkeys(self._peers, 0)  # contributions received per peer
-        self._asked_at = 0.0
+        self._requested_at = 0.0
         self._closing: Task[None] | None = None
-        self._moved = asyncio.Event()
+        self._changed = asyncio.Event()
         self.round = block.shared_version  # the last closed round
 
     async def serve(self) -> None:
         """Receive contributions until cancelled."""
         while True:
-            self.record(await patiently(lambda: self._world.recv_any(f"{LEARNT} {self._block.spec.name}")))
+            self.record(await patiently(lambda: self._world.recv_any(f"{CONTRIBUTION} {self._block.spec.name}")))
 
     def record(self, message: Message) -> None:
-        if not self._asked():
-            self._asked_at = self._world.now()
+        if not self._requested_steps():
+            self._requested_at = self._world.now()
         self._contributions[message.source] = message
         self._received[message.source] += 1
         self._poll()
 
-    async def quiet(self, said: Mapping[Peer, int]) -> None:
-        """Wait until `said[peer]` contributions have arrived from each peer and no round is closing."""
-        await self._until(lambda: all(self._received[peer] >= count for peer, count in said.items()))
+    async def drain(self, sent_counts: Mapping[Peer, int]) -> None:
+        """Wait until `sent_counts[peer]` contributions have arrived from each peer and no round is closing."""
+        await self._until(lambda: all(self._received[peer] >= count for peer, count in sent_counts.items()))
         while self._closing is not None:
             await self._closing
 
-    def _asked(self) -> list[int]:
+    def _requested_steps(self) -> list[int]:
         """The step counts of the workers that request the next round."""
         return [m.tag.step for m in self._contributions.values() if m.tag.part[0] == self.round]
 
     def _poll(self) -> None:
-        self._moved.set()
-        if self._closing is None and len(self._contributions) >= self._quorum and self._asked():
+        self._changed.set()
+        if self._closing is None and len(self._contributions) >= self._quorum and self._requested_steps():
             self._closing = self._world.spawn(self._close(), ROUND)
 
     async def _close(self) -> None:
-        world, name = self._world, self._block.spec.name
+        world = self._world
+        name = self._block.spec.name
         if len(self._contributions) < len(self._peers):
-            await world.sleep(self._wait_s(world.now() - self._asked_at))
+            await world.sleep(self._wait_s(world.now() - self._requested_at))
         counted = world.decide(
             f"counted {name}", sum(1 << k for k, p in enumerate(self._peers) if p in self._contributions)
         )
         contributors = [peer for k, peer in enumerate(self._peers) if counted >> k & 1]
         await self._until(lambda: all(peer in self._contributions for peer in contributors))
-        said = [self._contributions.pop(peer) for peer in contributors]
-        steps = max(m.tag.step for m in said if m.tag.part[0] == self.round)
+        contributions = [self._contributions.pop(peer) for peer in contributors]
+        steps = max(m.tag.step for m in contributions if m.tag.part[0] == self.round)
         self.round += 1
-        self._broadcast(self.round, steps, said)
+        self._broadcast(self.round, steps, contributions)
         self._closing = None
         self._poll()
 
-    async def _until(self, true: Callable[[], bool]) -> None:
-        await until(self._moved, true, self._world.me, f"round {self.round + 1} of {self._block.spec.name}")
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        await until(self._changed, condition, self._world.me, f"round {self.round + 1} of {self._block.spec.name}")
 
 
-async def until(moved: asyncio.Event, true: Callable[[], bool], me: Peer, what: str) -> None:
-    """Wait until `true()`, checking whenever `moved` is set. A replay waits here to catch up with the recorded run.
+async def until(changed: asyncio.Event, condition: Callable[[], bool], me: Peer, what: str) -> None:
+    """Wait until `condition()`, checking whenever `changed` is set. A replay waits here for the recorded run's events.
 
     Raises:
         Late: the deadline passed.
     """
     try:
         async with asyncio.timeout(DEADLINE_S):
-            while not true():
-                moved.clear()
-                await moved.wait()
+            while not condition():
+                changed.clear()
+                await changed.wait()
     except TimeoutError:
         raise Late(me, 0, f"{what} did not come within {DEADLINE_S:g} s") from None
 
 
-class Front:
+class LeadTracker:
     """Tracks the fastest workers' step count, and their pace over the last `reach` steps."""
 
     def __init__(self, reach: int) -> None:
-        self._reach, self._received = reach, list[tuple[int, float]]()
+        self._reach = reach
+        self._received = list[tuple[int, float]]()
         self.steps = 0
 
     def record(self, steps: int, now: float) -> None:
@@ -154,7 +160,8 @@ class Front:
         """The fastest workers' seconds per step, if known."""
         if len(self._received) < 2:
             return None
-        (first, began), (last, ended) = self._received[0], self._received[-1]
+        (first, began) = self._received[0]
+        (last, ended) = self._received[-1]
         return (ended - began) / (last - first)
 
 
@@ -163,20 +170,20 @@ class Snapshot:
     """The parameters when a contribution was sent, and its compression residual (None if lossless)."""
 
     x: Tensor
-    left: Tensor | None
+    residual: Tensor | None
 
 
 @dataclass(slots=True)
-class Progress:
-    """A worker's progress on one bucket. `said` and `counted` are its (steps, tokens) up to its last sent and last
+class BucketProgress:
+    """A worker's progress on one bucket. `sent` and `counted` are its (steps, tokens) up to its last sent and last
     counted contribution."""
 
     pending: Task[Snapshot] | None = None
     """The contribution that has been sent but not yet counted."""
-    at: int = 0  # the step after which it was sent
-    said: tuple[int, float] = (0, 0.0)
+    sent_at: int = 0  # the step after which it was sent
+    sent: tuple[int, float] = (0, 0.0)
     counted: tuple[int, float] = (0, 0.0)
-    times: int = 0  # contributions sent
+    sent_count: int = 0  # contributions sent
     missed: bool = False  # a round has since closed without this worker
-    until: int = 0  # the highest step count at which a round is known to have been requested
+    requested_at: int = 0  # the highest step count at which a round is known to have been requested
     rounds: dict[int, Message] = field(default_factory=dict[int, Message])  # received but not yet applied

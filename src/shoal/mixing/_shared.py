@@ -18,7 +18,7 @@ def is_personal(name: str, patterns: Sequence[str]) -> bool:
     return any(fnmatchcase(name, pattern) for pattern in patterns)
 
 
-class Shared:
+class SharedParameters:
     """All trained parameters except those that match a pattern in `personal`. Use its tensors inside a computation.
 
     Raises:
@@ -56,7 +56,8 @@ class Shared:
         """A vector of zeros that takes no memory."""
 
     def gather(self, vector_of: Callable[[Block], Tensor]) -> Tensor:
-        """A new vector from one like `Block.x` for each bucket."""
+        """The shared elements of `vector_of(block)` for all buckets, as one new vector. Each is laid out like
+        `Block.x`."""
         vectors = ((block, vector_of(block)) for block in self.blocks)
         return torch.cat([vector[cut].to(self.like) for block, vector in vectors for cut in self.cuts[block]])
 

@@ -17,7 +17,9 @@ from shoal.core.world import Payload, Peer, Tag, Task, World, only_bytes
 APPLIED = "applied"
 COMPUTED = "computed"
 BACKGROUND = -1
-BACKLOG_BYTES, SHORTEST, LONGEST = 128 << 20, 2, 64
+BACKLOG_BYTES = 128 << 20
+SHORTEST = 2
+LONGEST = 64
 
 
 def window_of(step_bytes: float) -> int:
@@ -29,7 +31,9 @@ class Spares:
     """Keeps the spares `peers` up to date, allowing them to lag by `window` steps."""
 
     def __init__(self, world: World, peers: Sequence[Peer], *, window: int) -> None:
-        self._world, self.peers, self._window = world, tuple(peers), window
+        self._world = world
+        self.peers = tuple(peers)
+        self._window = window
         self._sends: list[Task[None]] = []
         self._unacknowledged = deque[int]()
 

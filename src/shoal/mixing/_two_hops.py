@@ -22,13 +22,14 @@ from torch import Tensor
 from shoal.compress import Codec
 from shoal.core.state import Block
 from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, Work, World, chunks, dense
-from shoal.mixing._encoding import Coded
+from shoal.mixing._encoding import BucketCodec
 from shoal.mixing._guard import Guard
 from shoal.mixing._residuals import Residuals, step_number
 from shoal.mixing._spares import Spares
 from shoal.utils.finite import finite
 
-WORKER, SERVER = "error.worker", "error.server"
+WORKER_RESIDUAL = "error.worker"
+SERVER_RESIDUAL = "error.server"
 """State keys of the residuals [numel] of the first hop and, within this peer's own chunk, of the second."""
 
 PendingSends = dict[tuple[str, Peer], Task[None]]
@@ -36,7 +37,8 @@ PendingSends = dict[tuple[str, Peer], Task[None]]
 
 Send = Callable[[Peer, Tag, Payload], Awaitable[None]]
 
-PIECES, LEAST = 4, 1 << 14
+PIECES = 4
+LEAST_PIECE = 1 << 14
 """The most pieces per sum, and the fewest elements of a chunk per piece."""
 
 Clean = Callable[[Block, Tensor], object]
@@ -64,18 +66,18 @@ async def two_hops(
         PeerLost, Late: as `World.send` and `World.recv`.
     """
 
-    async def send_after(before: Task[None] | None, peer: Peer, its: Tag, body: Payload) -> None:
+    async def send_after(before: Task[None] | None, peer: Peer, hop_tag: Tag, body: Payload) -> None:
         if before is not None:
             await before
-        await (send or world.send)(peer, its, body)
+        await (send or world.send)(peer, hop_tag, body)
 
     async def swap(hop: str, bodies: Sequence[Payload]) -> list[Message]:
-        its = Tag(tag.kind, tag.step, (*tag.part, hop))
+        hop_tag = Tag(tag.kind, tag.step, (*tag.part, hop))
         for peer, body in zip(peers, bodies, strict=True):
             if peer != world.me:
-                pending[hop, peer] = world.spawn(send_after(pending.get((hop, peer)), peer, its, body), tag.kind)
+                pending[hop, peer] = world.spawn(send_after(pending.get((hop, peer)), peer, hop_tag, body), tag.kind)
         own = bodies[peers.index(world.me)]
-        return [Message(p, its, own) if p == world.me else await world.recv(its, source=p) for p in peers]
+        return [Message(p, hop_tag, own) if p == world.me else await world.recv(hop_tag, source=p) for p in peers]
 
     total = await add(await swap("up", mine))
     return await swap("down", [total] * len(peers))
@@ -131,7 +133,7 @@ def clear_padding(block: Block, vector: Tensor) -> None:
     block.layout.clear_padding(vector)
 
 
-class CodedSum:
+class CompressedSum:
     """A two-hop sum in a codec.
 
     Args:
@@ -155,7 +157,9 @@ class CodedSum:
     ) -> None:
         self._followers = followers
         self._spares = spares or Spares(world, (), window=0)
-        self._world, self._coded, self._clean = world, Coded(world, codec), clean
+        self._world = world
+        self._coded = BucketCodec(world, codec)
+        self._clean = clean
         self._residuals = Residuals(world, number)
         self._feedback = feedback and not codec.lossless
         self._reassigned: set[Key] = set()
@@ -174,12 +178,14 @@ class CodedSum:
             await self._sum(block, vector, t, kind, vector.new_zeros(0) if tail is None else tail)
 
     async def _sum(self, block: Block, vector: Tensor, t: int, kind: str, tail: Tensor) -> None:
-        peers, world = self._contributors(block), self._world
+        peers = self._contributors(block)
+        world = self._world
         cuts = self._cuts(block.numel, len(peers))
         if world.me not in peers:
             await self._follow(block, vector, t, kind, tail, cuts)
             return
-        mine, pending = peers.index(world.me), PendingSends()
+        mine = peers.index(world.me)
+        pending = PendingSends()
         tails = [tail, *(tail[:0] for _ in cuts[1:])]
         sizes = [[self._coded.size(cut.stop - cut.start, block.g.dtype) for cut in piece] for piece in cuts]
 
@@ -208,7 +214,8 @@ class CodedSum:
         self, block: Block, vector: Tensor, t: int, kind: str, tail: Tensor, cuts: Sequence[Sequence[slice]]
     ) -> None:
         """A spare's part: receive the summed chunks and the summed tail."""
-        peers, world = self._contributors(block), self._world
+        peers = self._contributors(block)
+        world = self._world
         tags = [Tag(kind, t, (*block.key, k, "down")) for k in range(len(cuts))]
         sums = [[await world.recv(tag, source=peer) for peer in peers] for tag in tags]
         summed = await world.recv(Tag(kind, t, (*block.key, "tail")), source=peers[0])
@@ -225,9 +232,10 @@ class CodedSum:
     def _cuts(self, numel: int, n: int) -> Sequence[Sequence[slice]]:
         """The pieces of a sum, each with a slice of every owner's chunk. Cuts are at multiples of the codec's `grain`,
         so they do not change the encoding."""
-        owned, grain = chunks(numel, n), getattr(self._coded.codec, "grain", 0)
+        owned = chunks(numel, n)
+        grain = getattr(self._coded.codec, "grain", 0)
         size = owned[0].stop
-        count = max(1, min(PIECES, size // LEAST)) if grain else 1
+        count = max(1, min(PIECES, size // LEAST_PIECE)) if grain else 1
         step = size if count == 1 else -(-size // (count * grain)) * grain
         return [
             [
@@ -243,15 +251,16 @@ class CodedSum:
     ) -> list[list[Payload]]:
         """Encode this worker's contributions, by piece and owner, and update its residual."""
         self._residuals.begin(block, t)
-        if SERVER in block.mixing_state and block.key not in self._reassigned:
+        if SERVER_RESIDUAL in block.mixing_state and block.key not in self._reassigned:
             peers = self._contributors(block)
             self._reassign_residual(block, chunks(block.numel, len(peers))[peers.index(self._world.me)])
         self._reassigned.add(block.key)
         if self._feedback:
-            carried, left = self._residuals.of(block, WORKER), self._scratch_like(vector)
+            carried = self._residuals.of(block, WORKER_RESIDUAL)
+            left = self._scratch_like(vector)
             pack = self._coded.pack_with_error
             bodies = [[pack(block, vector[c], carried[c], left[c], t, 0, k) for k, c in enumerate(row)] for row in cuts]
-            self._keep_residual(block, WORKER, slice(None), left)
+            self._keep_residual(block, WORKER_RESIDUAL, slice(None), left)
         else:
             bodies = [[self._coded.pack_any(block, vector[c], t, 0, k) for k, c in enumerate(row)] for row in cuts]
         return [[_with_tail(body, tail.clone()) for body in piece] for piece, tail in zip(bodies, tails, strict=True)]
@@ -259,12 +268,12 @@ class CodedSum:
     def _add(self, block: Block, tail: Tensor, t: int, cut: slice, parts: Sequence[Message]) -> Payload:
         """The encoded sum of this worker's chunk. Also writes the sum of the tails, which every owner receives."""
         like = block.g[cut]
-        total = self._residuals.of(block, SERVER)[cut].clone() if self._feedback else torch.zeros_like(like)
+        total = self._residuals.of(block, SERVER_RESIDUAL)[cut].clone() if self._feedback else torch.zeros_like(like)
         self._accumulate(total, tail, parts)
         body = self._coded.pack_any(block, total, t, 1)
         if self._feedback:
             decoded = self._coded.unpack(body, like)
-            self._keep_residual(block, SERVER, cut, torch.sub(total, decoded, out=decoded))
+            self._keep_residual(block, SERVER_RESIDUAL, cut, torch.sub(total, decoded, out=decoded))
         return body
 
     def _accumulate(self, total: Tensor, tail: Tensor, parts: Sequence[Message]) -> None:
@@ -288,11 +297,11 @@ class CodedSum:
     def _reassign_residual(self, block: Block, mine: slice) -> None:
         """After a membership change, move the second-hop residual of elements that now have another owner into the
         first-hop residual."""
-        owed = self._residuals.of(block, SERVER).clone()
+        owed = self._residuals.of(block, SERVER_RESIDUAL).clone()
         owed[mine] = 0.0
         if owed.any():
-            self._residuals.of(block, WORKER).add_(owed)
-            self._residuals.of(block, SERVER).sub_(owed)
+            self._residuals.of(block, WORKER_RESIDUAL).add_(owed)
+            self._residuals.of(block, SERVER_RESIDUAL).sub_(owed)
 
     def _scratch_like(self, vector: Tensor) -> Tensor:
         """Uninitialised memory for one computation. On a CPU it is reused, since page faults cost more than a codec."""
@@ -307,23 +316,26 @@ class CodedSum:
             self._clean(block, self._residuals.keep(block, name, missing, cut))
 
 
-class OneHopSum(CodedSum):
+class OneHopSum(CompressedSum):
     """Every contributor sends its whole vector to all owners, and each adds them in peer order.
 
     This costs one latency instead of two, and n/2 times the bytes. An element is encoded once.
     """
 
     async def _sum(self, block: Block, vector: Tensor, t: int, kind: str, tail: Tensor) -> None:
-        peers, world, tag = self._contributors(block), self._world, Tag(kind, t, block.key)
-        came, sends = dict[Peer, Message](), list[Task[None]]()
+        peers = self._contributors(block)
+        world = self._world
+        tag = Tag(kind, t, block.key)
+        received = dict[Peer, Message]()
+        sends = list[Task[None]]()
         if world.me in peers:
             encode = partial(self._encode, block, vector, [tail], t, [[slice(0, block.numel)]])
             size = _with_tail(self._coded.size(block.numel, block.g.dtype), tail)
             ((body,),) = await world.run(encode, _work(kind, block, 4), timing=[[size]])
             sends = [world.spawn(world.send(peer, tag, body), kind) for peer in peers if peer != world.me]
             self._spares.forward(block, tag, body)
-            came[world.me] = Message(world.me, tag, body)
-        parts = [came.get(peer) or await world.recv(tag, source=peer) for peer in peers]
+            received[world.me] = Message(world.me, tag, body)
+        parts = [received.get(peer) or await world.recv(tag, source=peer) for peer in peers]
 
         def add() -> None:
             self._accumulate(vector.zero_(), tail, parts)

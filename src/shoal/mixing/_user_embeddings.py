@@ -31,7 +31,7 @@ class EmbeddingPredictor:
         self._network: Perceptron | None = None
         self._strength = 1.0
         self.error = math.inf
-        """In the last test, relative to predicting no change."""
+        """The squared error in the last test, relative to that of predicting no change."""
 
     @property
     def trusted(self) -> bool:

@@ -39,12 +39,15 @@ from shoal.core.state import Block
 from shoal.core.world import Key, Message, Owners, Peer, Tag, Task, dense, patiently
 from shoal.errors import Late
 from shoal.mixing._averaging import Averaging
-from shoal.mixing._base import chosen
+from shoal.mixing._base import options_of
 from shoal.mixing._protocol import Context, Traits
 from shoal.utils import registry
 from shoal.utils.finite import finite
 
-ASK, MEAN, DONE, CLOSED = "ad-ask", "ad-mean", "ad-done", "ad-closed"
+ASK = "ad-ask"
+MEAN = "ad-mean"
+DONE = "ad-done"
+CLOSED = "ad-closed"
 DEADLINE_S = 600.0
 """How long a replay waits for the recorded order of events."""
 
@@ -86,14 +89,17 @@ class AdPsgd(Averaging):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        options = chosen(context, Options)
-        self._order, self.staleness, self._peers = options.order, options.staleness, self.world.peers
+        options = options_of(context, Options)
+        self._order = options.order
+        self.staleness = options.staleness
+        self._peers = self.world.peers
         self._responders = {
             b.key: _Responder(self, b) for b in self.blocks if len(b.owners.peers) > 1 and self._is_passive(b)
         }
         self._asked: dict[Key, Task[Tensor]] = {}
         self._batches = itertools.count() if options.count == "common" else None
-        """Chooses partners instead of the step, in which a worker may have several batches."""
+        """With a common count, a counter of batches. It chooses the partners instead of the step, in which a worker may
+        have several batches."""
         self._begun = False
         self._serving: list[Task[None]] = []
 
@@ -158,20 +164,21 @@ class AdPsgd(Averaging):
         return self.guard.near(message.tag.step, mine, {message.source: read})
 
     def _partner(self, owners: Owners, turn: int) -> Peer:
-        able = self._candidates(owners)
+        candidates = self._candidates(owners)
         if self._order == "fixed":
-            return able[turn % len(able)]
-        draw = torch.randint(len(able), (1,), generator=self.world.rng("ad-psgd", self.world.me, turn))
-        return able[int(draw)]
+            return candidates[turn % len(candidates)]
+        draw = torch.randint(len(candidates), (1,), generator=self.world.rng("ad-psgd", self.world.me, turn))
+        return candidates[int(draw)]
 
     def _candidates(self, owners: Owners) -> Sequence[Peer]:
         """The possible partners; on the ring, the right-hand neighbour first."""
-        peers, n = owners.peers, len(owners.peers)
+        peers = owners.peers
+        n = len(owners.peers)
         mine = peers.index(self.world.me)
-        able = [k for k in range(n) if (k - mine) % 2]
+        candidates = [k for k in range(n) if (k - mine) % 2]
         if self._order == "fixed":
-            able = [k for k in dict.fromkeys(((mine + 1) % n, (mine - 1) % n)) if k in able]
-        return [peers[k] for k in able]
+            candidates = [k for k in dict.fromkeys(((mine + 1) % n, (mine - 1) % n)) if k in candidates]
+        return [peers[k] for k in candidates]
 
     def _is_passive(self, block: Block) -> bool:
         return block.owners.peers.index(self.world.me) % 2 == 1
@@ -198,24 +205,27 @@ class _Responder:
     """
 
     def __init__(self, owner: AdPsgd, block: Block) -> None:
-        self._owner, self._world, self._block = owner, owner.world, block
-        self._ahead: Tensor | None = None  # the averaged parameters, while they differ from `block.x`
+        self._owner = owner
+        self._world = owner.world
+        self._block = block
+        self._averaged: Tensor | None = None  # the averaged parameters, while they differ from `block.x`
         self._answered = self._own = 0  # counts of averages and of own accesses
         self._since: int | None = None  # averages since the current step began; None between steps
-        self._moved = asyncio.Event()
-        self._free = asyncio.Lock()  # first come, first served
+        self._changed = asyncio.Event()
+        self._lock = asyncio.Lock()  # first come, first served
         self._replies: list[Task[None]] = []
 
     async def serve(self) -> None:
-        world, block = self._world, self._block
+        world = self._world
+        block = self._block
         while True:
             message = await patiently(lambda: world.recv_any(f"{ASK} {block.spec.name}"))
             await self._wait_for_staleness()
             await self._turn("ad-own", self._own, lambda: self._own)
             self._answered += 1
             self._since = None if self._since is None else self._since + 1
-            self._moved.set()
-            async with self._free:
+            self._changed.set()
+            async with self._lock:
                 average = partial(self._average, message)
                 mean = await self._owner.compute("mix", average, 3.0 * block.nbytes, timing=block.x)
             reply = world.send(message.source, Tag(MEAN, message.tag.step, block.key), dense(mean))
@@ -231,12 +241,13 @@ class _Responder:
     async def step(self, scale: float) -> None:
         await self._own_turn()
         self._since = None
-        async with self._free:
-            await self._owner.step(self._block, scale=scale, base=self._taken())
+        async with self._lock:
+            await self._owner.step(self._block, scale=scale, base=self._take_averaged())
 
     async def catch_up(self) -> None:
-        async with self._free:
-            ahead, touched = self._taken(), 2.0 * self._block.nbytes
+        async with self._lock:
+            ahead = self._take_averaged()
+            touched = 2.0 * self._block.nbytes
             await self._owner.compute("place", lambda: ahead is None or self._block.step(ahead, 0.0), touched)
 
     async def close(self) -> None:
@@ -251,13 +262,13 @@ class _Responder:
         """
         limit = self._owner.staleness
         while limit is not None and self._since is not None and self._since >= limit:
-            self._moved.clear()
-            await self._moved.wait()
+            self._changed.clear()
+            await self._changed.wait()
 
     async def _own_turn(self) -> None:
         await self._turn("ad-answered", self._answered, lambda: self._answered)
         self._own += 1
-        self._moved.set()
+        self._changed.set()
 
     async def _turn(self, what: str, now: int, count: Callable[[], int]) -> None:
         """Return at once in a live run; in a replay, wait until `count` reaches its recorded value.
@@ -271,19 +282,20 @@ class _Responder:
         try:
             async with asyncio.timeout(DEADLINE_S):
                 while count() < due:
-                    self._moved.clear()
-                    await self._moved.wait()
+                    self._changed.clear()
+                    await self._changed.wait()
         except TimeoutError:
             why = f"turn {due} of {what} on {self._block.spec.name} did not come within {DEADLINE_S:g} s"
             raise Late(self._world.me, due, why) from None
 
     def _average(self, message: Message) -> Tensor:
-        mine = self._block.x if self._ahead is None else self._ahead
-        self._ahead = self._owner.mean(self._block, mine, message)
-        return self._ahead
+        mine = self._block.x if self._averaged is None else self._averaged
+        self._averaged = self._owner.mean(self._block, mine, message)
+        return self._averaged
 
-    def _taken(self) -> Tensor | None:
-        ahead, self._ahead = self._ahead, None
+    def _take_averaged(self) -> Tensor | None:
+        ahead = self._averaged
+        self._averaged = None
         return ahead
 
 

@@ -47,14 +47,14 @@ from torch import Tensor
 from shoal.compress import parse
 from shoal.core.state import Block
 from shoal.core.world import Key, Task
-from shoal.mixing._base import Base, chosen
+from shoal.mixing._base import BaseMixing, options_of
 from shoal.mixing._deltas import StreamedDeltas
 from shoal.mixing._encoding import CodecName, FeedbackOptions
 from shoal.mixing._lookups import add_lookups, sends_head_early
 from shoal.mixing._machines import MachineSum
 from shoal.mixing._protocol import Context, Mixing, Traits
 from shoal.mixing._spares import Spares, window_of
-from shoal.mixing._two_hops import CodedSum, OneHopSum
+from shoal.mixing._two_hops import CompressedSum, OneHopSum
 from shoal.mixing.agreed import AGREED, OVERLAP
 from shoal.utils.finite import finite
 from shoal.utils.units import WrongValueError
@@ -108,14 +108,14 @@ class Options(FeedbackOptions):
         return self
 
 
-class Adaptive(Base):
+class Adaptive(BaseMixing):
     """Synchronous data parallelism in which members without samples are not waited for."""
 
     traits = Traits(replicas_equal=True, gradients=True, reforms=True, forgets=True, vectors=4)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        options = chosen(context, Options)
+        options = options_of(context, Options)
         codec = parse(options.codec)
         contributors = len(self.world.peers) - len(context.idle)
         sizes = {block: codec.nbytes(block.numel, block.g.element_size()) for block in self.blocks}
@@ -128,7 +128,7 @@ class Adaptive(Base):
         workers = [peer for peer in self.world.peers if peer not in context.idle]
         are_replicas = all(block.owners.peers == self.world.peers for block in self.blocks)
         self._machine = MachineSum(self.world, workers, context.machines if are_replicas else {})
-        self._sum = (OneHopSum if options.hops == 1 else CodedSum)(
+        self._sum = (OneHopSum if options.hops == 1 else CompressedSum)(
             self.world, codec, feedback=True, spares=self._spares, followers=self._machine.followers
         )
         self._head_sums: dict[Key, Task[Tensor]] = {}
@@ -264,12 +264,12 @@ def traits(options: Options | None) -> Traits:
 
 def momentum_of(mixing: Mixing) -> float:
     """The outer momentum of `mixing`, if it streams deltas; otherwise 0."""
-    return chosen(mixing.context, Options).momentum if isinstance(mixing, StreamedDeltas) else 0.0
+    return options_of(mixing.context, Options).momentum if isinstance(mixing, StreamedDeltas) else 0.0
 
 
 def period_of(mixing: Mixing) -> int:
     """The local steps in which `mixing` sends each parameter once."""
-    return chosen(mixing.context, Options).period if isinstance(mixing, StreamedDeltas) else 1
+    return options_of(mixing.context, Options).period if isinstance(mixing, StreamedDeltas) else 1
 
 
 def agreed_values(mixing: Mixing, block: Block) -> Tensor:
@@ -284,7 +284,7 @@ def rhythm(options: Options) -> tuple[int, int]:
 
 
 def build(context: Context) -> Adaptive | StreamedDeltas:
-    options = chosen(context, Options)
+    options = options_of(context, Options)
     if not options.period:
         return Adaptive(context)
     return StreamedDeltas(context, options.period, hops=options.hops, momentum=options.momentum, owners=options.owners)

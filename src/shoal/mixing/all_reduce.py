@@ -22,11 +22,11 @@ from shoal.compress import parse
 from shoal.compress.none import is_dense
 from shoal.core.state import Block
 from shoal.core.world import Key, Peer, Tag
-from shoal.mixing._base import Base, chosen
+from shoal.mixing._base import BaseMixing, options_of
 from shoal.mixing._encoding import FeedbackOptions
 from shoal.mixing._factors import sum_by_factors
 from shoal.mixing._protocol import Context, Traits
-from shoal.mixing._two_hops import CodedSum
+from shoal.mixing._two_hops import CompressedSum
 
 
 class Options(FeedbackOptions):
@@ -37,7 +37,7 @@ class Options(FeedbackOptions):
     )
 
 
-class AllReduce(Base):
+class AllReduce(BaseMixing):
     """x(t+1) = x(t) + local step with ``sum_i g_i / sum_i w_i``, the same on all workers to the bit.
 
     A bucket's sum starts as soon as its gradient is complete, and overlaps the rest of the backward pass. Sample
@@ -48,9 +48,9 @@ class AllReduce(Base):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        options = chosen(context, Options)
+        options = options_of(context, Options)
         codec = parse(options.codec)
-        self._coded_sum = None if is_dense(codec) else CodedSum(self.world, codec, feedback=options.feedback)
+        self._coded_sum = None if is_dense(codec) else CompressedSum(self.world, codec, feedback=options.feedback)
         self._orders: dict[Sequence[Peer], list[Key]] = defaultdict(list)
         for block in self.blocks:
             self._orders[block.owners.peers].append(block.key)

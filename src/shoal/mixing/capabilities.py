@@ -53,12 +53,13 @@ class Lagging(Mixing, Protocol):
     """An algorithm with the `lags` trait."""
 
     async def decide(self, t: int) -> None:
-        """Step ``t + 1`` was dropped. Wait until the gate has decided on step `t`, so that `rewind` keeps it."""
+        """Wait until the gate has decided on step `t`, so that `rewind` keeps it. Called if step ``t + 1`` was
+        dropped."""
         ...
 
     async def rewind(self, t: int) -> int:
-        """A failure has interrupted step `t`. Go back to the last update that all replicas share; returns the number
-        of steps that it contains."""
+        """Go back to the last update that all replicas share, after a failure in step `t`. Returns the number of steps
+        that it contains."""
         ...
 
 
@@ -71,7 +72,7 @@ class Rounds(Mixing, Protocol):
         ...
 
     bounds: Bounds
-    """On what each member adds to them, with the members that keep exceeding those."""
+    """The bounds on what each member adds to the agreed weights, with the members that keep exceeding them."""
 
     @property
     def undoable_rounds(self) -> int:
@@ -88,13 +89,13 @@ class Rounds(Mixing, Protocol):
         ...
 
     def hold_back(self, steps: int) -> None:
-        """This member has begun from an outdated copy of the model. For these `steps` the others send what they
-        learned meanwhile, which its own contributions would only dilute."""
+        """Keep this member's deltas from counting for these `steps`, because it has begun from an outdated copy of the
+        model. The others send what they learned meanwhile, which its own contributions would only dilute."""
         ...
 
     def repair(self, steps: int) -> None:
-        """The agreed weights were set back. For these `steps` the deltas restore earlier updates, which an outer
-        momentum must not lengthen again."""
+        """Suspend the outer momentum for these `steps`, because the agreed weights were set back. The deltas then
+        restore earlier updates, which it must not lengthen again."""
         ...
 
 

@@ -35,7 +35,7 @@ from torch import Tensor
 
 from shoal.core.state import Block
 from shoal.core.world import Key, Payload, Peer, Tag, Task, World, chunks, dense
-from shoal.mixing._base import chosen
+from shoal.mixing._base import options_of
 from shoal.mixing._protocol import Context
 from shoal.mixing._two_hops import ordered_sum
 from shoal.mixing.all_reduce import AllReduce
@@ -70,12 +70,14 @@ class DeadlineQueue:
     """
 
     def __init__(self, world: World) -> None:
-        self._world, self._busy = world, set[Peer]()
+        self._world = world
+        self._busy = set[Peer]()
         self._waiting: dict[Peer, dict[asyncio.Event, tuple[int, ...]]] = defaultdict(dict)
 
     async def send(self, urgency: tuple[int, ...], to: Peer, tag: Tag, body: Payload) -> None:
         """As `World.send`, after all waiting messages with a lower `urgency`."""
-        turn, waiting = asyncio.Event(), self._waiting[to]
+        turn = asyncio.Event()
+        waiting = self._waiting[to]
         waiting[turn] = urgency
         self._dispatch(to)
         try:
@@ -110,8 +112,9 @@ class Caramel(AllReduce):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        unit = chosen(context, Options).unit
-        self._unit, self._queue = USUAL_UNIT if unit == "auto" else unit, DeadlineQueue(self.world)
+        unit = options_of(context, Options).unit
+        self._unit = USUAL_UNIT if unit == "auto" else unit
+        self._queue = DeadlineQueue(self.world)
         self._deadline = {block.key: rank for rank, block in enumerate(reversed(self.blocks))}
         self._checks: dict[int, _Check] | None = None
 
@@ -125,7 +128,8 @@ class Caramel(AllReduce):
         if self._checks is None:
             await super().update(block, t)
             return
-        check, measure = self._checks[t], partial(_norm_and_weight, block)
+        check = self._checks[t]
+        measure = partial(_norm_and_weight, block)
         check.norms[block.key], weight = await self.compute("norm", measure, block.wire_nbytes, timing=(0.0, 1.0))
         if len(check.norms) == len(self.blocks):
             del self._checks[t]
@@ -135,11 +139,13 @@ class Caramel(AllReduce):
         await self.step(block, scale=1.0 if check.passed else await self.gate.scale(block, t))
 
     async def reduce(self, block: Block, wire: Tensor, t: int) -> None:
-        peers, sums = sorted(block.owners.peers), list[Task[None]]()
+        peers = sorted(block.owners.peers)
+        sums = list[Task[None]]()
         guard = None if self.gate.expects_overflow else self.guard
         for k, cut in enumerate(chunks(wire.numel(), depth(block.wire_nbytes, self._unit))):
             piece = wire[cut].data  # its own version counter: other pieces are written while this one is sent
-            tag, send = Tag("reduce", t, (*block.key, k)), partial(self._queue.send, (t, self._deadline[block.key], k))
+            tag = Tag("reduce", t, (*block.key, k))
+            send = partial(self._queue.send, (t, self._deadline[block.key], k))
             sums.append(self.world.spawn(ordered_sum(self.world, piece, peers, tag, guard=guard, send=send), "reduce"))
         for each in sums:
             await each
@@ -149,9 +155,9 @@ class Caramel(AllReduce):
         """Decide, identically on all workers, whether the step is certain to be neither clipped nor skipped."""
         mine = torch.tensor([math.hypot(*(check.norms[b.key] for b in self.blocks)), weight], dtype=torch.float64)
         others = [peer for peer in peers if peer != self.world.me]
-        came, sends = await self.swap_direct(Tag("norm", t), others, others, dense(mine))
+        received, sends = await self.swap_direct(Tag("norm", t), others, others, dense(mine))
         if self.world.numeric:
-            rows = [came[peer].one(mine, finite=False) if peer in came else mine for peer in peers]
+            rows = [received[peer].one(mine, finite=False) if peer in received else mine for peer in peers]
             norm, weight = (sum(column) for column in zip(*(row.tolist() for row in rows), strict=True))
             bound = SAFETY * norm / weight if weight > 0.0 and norm < LARGEST_NORM else math.inf
         else:  # without values, assume that a job that clips does so in every step

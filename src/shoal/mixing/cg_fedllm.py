@@ -26,9 +26,9 @@ from torch import Tensor
 from shoal.core.world import Message, Payload, Peer, Work, dense, only_bytes
 from shoal.mixing import federated
 from shoal.mixing._autoencoder import Pieces, autoencoder, blank_encoder
-from shoal.mixing._base import chosen
+from shoal.mixing._base import options_of
 from shoal.mixing._encoding import tensors_of
-from shoal.mixing._federated_round import Round
+from shoal.mixing._federated_round import FederatedRound
 from shoal.mixing._perceptron import Perceptron
 from shoal.mixing._protocol import Context
 from shoal.utils.units import WrongValueError
@@ -63,7 +63,7 @@ class CGFedLLM(federated.Federated):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._own = own = chosen(context, Options)
+        self._options = own = options_of(context, Options)
         self._generator = self.world.rng("cg-fedllm")
         self._pieces = Pieces(self.shared.shapes, own.chunk)
         self._encoders: list[Perceptron] = []
@@ -94,8 +94,8 @@ class CGFedLLM(federated.Federated):
 
     def aggregate(self, updates: Mapping[Peer, Tensor], weights: Mapping[Peer, float], t: int) -> Tensor:
         if self._warmup_left:
-            row_values = self._own.chunk * sum(positions for positions, _ in self._pieces.shapes)
-            most_rows = max(1, KEPT_VALUES // (self._own.warmup * len(updates) * row_values))
+            row_values = self._options.chunk * sum(positions for positions, _ in self._pieces.shapes)
+            most_rows = max(1, KEPT_VALUES // (self._options.warmup * len(updates) * row_values))
             for update in updates.values():
                 self._collected.append([self._sample(stack, most_rows) for stack in self._pieces.split(update)[0]])
         return super().aggregate(updates, weights, t)
@@ -103,13 +103,13 @@ class CGFedLLM(federated.Federated):
     def _sample(self, stack: Tensor, most_rows: int) -> Tensor:
         return stack[:, torch.randperm(stack.shape[1], generator=self._generator)[:most_rows]]
 
-    async def after_round(self, round_: Round, *, skipped: bool) -> None:
+    async def after_round(self, round_: FederatedRound, *, skipped: bool) -> None:
         if skipped or not self._warmup_left:
             return
         self._warmup_left -= 1
         if self._warmup_left:
             return
-        own = self._own
+        own = self._options
         self._encoders = [blank_encoder(n, own.chunk, own.latent, self._generator) for n, _ in self._pieces.shapes]
         body = None
         work = Work("autoencoder", lane="update", slow=True)
@@ -120,7 +120,7 @@ class CGFedLLM(federated.Federated):
         self.notices.append(f"the autoencoder is trained: an update now takes {self.encoded_size().nbytes:,} bytes")
 
     def _pretrain(self) -> Payload:
-        own = self._own
+        own = self._options
         stacks = [torch.cat(rows, 1) for rows in zip(*self._collected, strict=True)]
         self._collected = []
         if own.encoder == "random":  # the principal components of noise

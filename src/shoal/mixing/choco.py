@@ -21,12 +21,12 @@ from torch import Tensor
 
 from shoal.compress import parse
 from shoal.core.state import Block
-from shoal.mixing._base import chosen
+from shoal.mixing._base import options_of
 from shoal.mixing._encoding import LARGE, FeedbackOptions
 from shoal.mixing._estimates import Estimates
 from shoal.mixing._protocol import Context
 
-CAUTIOUS = 0.05
+LEAST_GAMMA = 0.05
 
 
 class Options(FeedbackOptions):
@@ -40,7 +40,7 @@ class Options(FeedbackOptions):
     )
 
     def step_size(self) -> float:
-        return self.gamma or max(CAUTIOUS, parse(self.codec).contraction(LARGE))
+        return self.gamma or max(LEAST_GAMMA, parse(self.codec).contraction(LARGE))
 
 
 class Choco(Estimates):
@@ -52,7 +52,7 @@ class Choco(Estimates):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.gamma = chosen(context, Options).step_size()
+        self.gamma = options_of(context, Options).step_size()
 
     def base(self, block: Block, t: int) -> Tensor:
         return self.estimate(block, t).sub_(self.own(block)).mul_(self.gamma).add_(block.x)

@@ -18,10 +18,10 @@ from dataclasses import replace
 from torch import Tensor
 
 from shoal.core.state import Block
-from shoal.mixing._encoding import CodecOptions
+from shoal.mixing._encoding import CompressionOptions
 from shoal.mixing._estimates import Estimates
 
-Options = CodecOptions
+Options = CompressionOptions
 
 
 class DCD(Estimates):

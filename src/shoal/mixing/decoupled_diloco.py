@@ -38,11 +38,11 @@ from shoal.core.state import Block
 from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, dense, only_bytes, patiently
 from shoal.errors import BadMessage
 from shoal.mixing import diloco
-from shoal.mixing._encoding import CodecName, Coded
+from shoal.mixing._encoding import BucketCodec, CodecName
 from shoal.mixing._merge import NUMBERS, Merge
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._round_messages import (
-    LEARNT,
+    CONTRIBUTION,
     MERGED,
     ROUND,
     counted,
@@ -50,10 +50,10 @@ from shoal.mixing._round_messages import (
     parse_round,
     split_contributions,
 )
-from shoal.mixing._rounds import Front, Progress, Snapshot, Syncer, grace, until
+from shoal.mixing._rounds import BucketProgress, LeadTracker, Snapshot, Syncer, grace, until
 from shoal.mixing.diloco import ANCHOR
 
-MEMORY = "decoupled-diloco.memory"
+RESIDUAL = "decoupled-diloco.memory"
 
 
 class Options(diloco.Options):
@@ -134,10 +134,11 @@ class DecoupledDiLoCo(diloco.DiLoCo):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         assert isinstance(self.options, Options)
-        self._rounds, self.traits = self.options, traits(self.options)
-        self._codec = Coded(self.world, parse(self.options.codec))
+        self._rounds = self.options
+        self.traits = traits(self.options)
+        self._codec = BucketCodec(self.world, parse(self.options.codec))
         self._merge = Merge(self._codec, self.guard, rda=self._rounds.merge == "rda", plain=self._rounds.plain)
-        self._own = {block.key: Progress() for block in self.blocks}
+        self._own = {block.key: BucketProgress() for block in self.blocks}
         self._owed = set[Key]()  # buckets whose due round did not happen because of a failure
         self._by_name = {block.spec.name: block for block in self.blocks}
         self._syncers = {
@@ -146,12 +147,14 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         self._serving: list[Task[None]] = []
         self._closed = {key: list[Message]() for key in self._syncers}
         """Rounds that this worker has closed but not yet processed."""
-        self._news = asyncio.Event()
+        self._round_closed = asyncio.Event()
         self._sends: list[Task[None]] = []
-        self._front = Front(2 * self.options.period)
+        self._lead = LeadTracker(2 * self.options.period)
         self._rests = self.options.catch_up and context.local_step is None
         self._resume_at = 0
-        self._done, self._tokens, self._weighed = 0, 0.0, -1
+        self._done = 0
+        self._tokens = 0.0
+        self._weighed = -1
         self._step_s = 0.0  # this worker's last step
         self._began = 0.0
         self._settled = 0
@@ -165,16 +168,17 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         return peers[self._fragment[block.key] % len(peers)]
 
     def _syncer(self, block: Block) -> Syncer:
-        n, quorum = len(block.owners.peers), self._rounds.quorum
+        n = len(block.owners.peers)
+        quorum = self._rounds.quorum
 
         def wait_s(quorum_s: float) -> float:
-            paces = [pace for pace in (self._front.step_s, self._step_s) if pace]
+            paces = [pace for pace in (self._lead.step_s, self._step_s) if pace]
             hidden_s = self._rounds.overlap * min(paces, default=0.0)
             return grace(hidden_s=hidden_s, quorum_s=quorum_s, travel_s=self._travel_s(block))
 
-        def broadcast(number: int, steps: int, said: Sequence[Message]) -> None:
+        def broadcast(number: int, steps: int, contributions: Sequence[Message]) -> None:
             self._sends = [task for task in self._sends if not task.done()]
-            self._sends.append(self.world.spawn(self._send_result(block, number, steps, said), ROUND))
+            self._sends.append(self.world.spawn(self._send_result(block, number, steps, contributions), ROUND))
 
         chosen = n // 2 + 1 if quorum is None else quorum
         return Syncer(self.world, block, quorum=chosen, wait_s=wait_s, broadcast=broadcast)
@@ -182,10 +186,15 @@ class DecoupledDiLoCo(diloco.DiLoCo):
     def _travel_s(self, block: Block) -> float:
         """Seconds for a contribution to reach this syncer and for the result to reach all workers."""
         links = [self.world.link(peer) for peer in block.owners.peers if peer != self.world.me]
-        said, n = self._size(block).nbytes, len(links) + 1
-        result = min(n * said, block.numel * block.g.element_size())
+        contribution_bytes = self._size(block).nbytes
+        n = len(links) + 1
+        result = min(n * contribution_bytes, block.numel * block.g.element_size())
         return max(
-            (2 * link.latency_s + (said + (n - 1) * result) / link.bandwidth_bytes_per_s for link in links), default=0.0
+            (
+                2 * link.latency_s + (contribution_bytes + (n - 1) * result) / link.bandwidth_bytes_per_s
+                for link in links
+            ),
+            default=0.0,
         )
 
     def _size(self, block: Block) -> Payload:
@@ -199,9 +208,9 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         if not self._opened:
             self._owed = {block.key for block in self.blocks if t - _last_round(block, t) >= self.options.period}
             await super().begin(t)
-            self._serving = [self.world.spawn(syncer.serve(), LEARNT) for syncer in self._syncers.values()]
+            self._serving = [self.world.spawn(syncer.serve(), CONTRIBUTION) for syncer in self._syncers.values()]
         if self._rests and t >= self._resume_at:
-            behind = self._front.steps - t
+            behind = self._lead.steps - t
             behind = self.world.decide("steps behind", behind if behind > 1 else 0)
             self._resume_at = t + behind
             if behind:
@@ -237,9 +246,9 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         await self._poll()
         for block in self.blocks:
             own = self._own[block.key]
-            if own.pending is None or t >= own.at + self._rounds.overlap:
+            if own.pending is None or t >= own.sent_at + self._rounds.overlap:
                 await self._apply_rounds(block)
-            if own.pending is None and (own.missed or self._is_time(block, t)):
+            if own.pending is None and (own.missed or self._is_due_or_owed(block, t)):
                 self._contribute(block, t)
         if not self._rounds.overlap:
             # Listed first, because a bucket's result may arrive during the wait for another's.
@@ -250,81 +259,87 @@ class DecoupledDiLoCo(diloco.DiLoCo):
 
     def _requests_round(self, block: Block, t: int) -> bool:
         """Whether a round of `block` is due, and no worker further ahead has requested it."""
-        return self._is_time(block, t) and self._own[block.key].until <= t
+        return self._is_due_or_owed(block, t) and self._own[block.key].requested_at <= t
 
-    def _is_time(self, block: Block, t: int) -> bool:
+    def _is_due_or_owed(self, block: Block, t: int) -> bool:
         return self._due(block, t) or block.key in self._owed
 
     def _contribute(self, block: Block, t: int) -> None:
         """Start sending the delta up to step `t` to the syncer."""
         own = self._own[block.key]
-        own.at, own.said, own.missed, own.times = t, (self._done, self._tokens), False, own.times + 1
-        numbers = torch.tensor([b - a for a, b in zip(own.counted, own.said, strict=True)], dtype=NUMBERS.dtype)
+        own.sent_at = t
+        own.sent = (self._done, self._tokens)
+        own.missed = False
+        own.sent_count = own.sent_count + 1
+        numbers = torch.tensor([b - a for a, b in zip(own.counted, own.sent, strict=True)], dtype=NUMBERS.dtype)
         version = block.shared_version if self._requests_round(block, t) else -1
-        tag = Tag(f"{LEARNT} {block.spec.name}", t + 1, (version,))
-        own.pending = self.world.spawn(self._send_delta(block, tag, numbers), LEARNT)
+        tag = Tag(f"{CONTRIBUTION} {block.spec.name}", t + 1, (version,))
+        own.pending = self.world.spawn(self._send_delta(block, tag, numbers), CONTRIBUTION)
 
     async def _send_delta(self, block: Block, tag: Tag, numbers: Tensor) -> Snapshot:
         pack = partial(self._pack, block, tag.step - 1, numbers)
         body, snapshot = await self.compute(
-            LEARNT, pack, 8.0 * block.nbytes, timing=(self._size(block), Snapshot(block.g, None))
+            CONTRIBUTION, pack, 8.0 * block.nbytes, timing=(self._size(block), Snapshot(block.g, None))
         )
         syncer = self._syncers.get(block.key)
         if syncer is not None:
             syncer.record(Message(self.world.me, tag, body))
         else:
             self._sends = [task for task in self._sends if not task.done()]
-            self._sends.append(self.world.spawn(self.world.send(self._syncer_of(block), tag, body), LEARNT))
+            self._sends.append(self.world.spawn(self.world.send(self._syncer_of(block), tag, body), CONTRIBUTION))
         return snapshot
 
     def _pack(self, block: Block, t: int, numbers: Tensor) -> tuple[Payload, Snapshot]:
-        state, left = block.mixing_state, None
+        state = block.mixing_state
+        residual = None
         wanted = state[ANCHOR] - block.x
-        if MEMORY in state:
-            wanted.add_(state[MEMORY])
+        if RESIDUAL in state:
+            wanted.add_(state[RESIDUAL])
         body = self._codec.pack(block, wanted, t)
         if not self._codec.codec.lossless:
-            left = block.layout.clear_padding(wanted.sub_(self._codec.unpack(body, wanted)))
-        snapshot = Snapshot(block.x.to(wanted.dtype, copy=True), left)
+            residual = block.layout.clear_padding(wanted.sub_(self._codec.unpack(body, wanted)))
+        snapshot = Snapshot(block.x.to(wanted.dtype, copy=True), residual)
         return Payload((*body.tensors, numbers), body.nbytes + NUMBERS.nbytes, body.codec), snapshot
 
     # ------------------------------------------------------------------------------------------------ rounds
 
-    async def _send_result(self, block: Block, number: int, steps: int, said: Sequence[Message]) -> None:
+    async def _send_result(self, block: Block, number: int, steps: int, contributions: Sequence[Message]) -> None:
         """Broadcast the result of a round that this worker has closed."""
-        peers, me = block.owners.peers, self.world.me
-        contributors = tuple(peers.index(message.source) for message in said)
-        body = join_contributions(said, self._codec.codec.name)
+        peers = block.owners.peers
+        me = self.world.me
+        contributors = tuple(peers.index(message.source) for message in contributions)
+        body = join_contributions(contributions, self._codec.codec.name)
         if body.nbytes > block.numel * block.g.element_size():
-            merge, touched = partial(self._merge, block, said), (len(said) + 2.0) * block.nbytes
+            merge = partial(self._merge, block, contributions)
+            touched = (len(contributions) + 2.0) * block.nbytes
             total = dense(await self.compute(ROUND, merge, touched, timing=block.g))
             body = Payload(total.tensors, total.nbytes, MERGED)
         part = block.spec.name, steps, contributors
         if self.world.open:
-            part = *part, tuple(message.tag.step for message in said)
+            part = *part, tuple(message.tag.step for message in contributions)
         message = Message(me, Tag(ROUND, number, part), body)
         sends = [self.world.spawn(self.world.send(p, message.tag, body), ROUND) for p in peers if p != me]
         self._closed[block.key].append(message)
-        self._news.set()
+        self._round_closed.set()
         for send in sends:
             await send
 
     async def _poll(self) -> None:
         """Collect the rounds that have closed so far."""
         for _ in range(self.world.decide("rounds heard of", len(self.world.inbox(ROUND)))):
-            self._note(await self.world.recv_any(ROUND))
+            self._record_round(await self.world.recv_any(ROUND))
         for key, closed in self._closed.items():
             await self._take_closed(key, self.world.decide(f"closed {key[0]}", len(closed)))
         if any(len(own.rounds) > 1 for own in self._own.values()):
-            self._front.pause()  # a backlog: arrival times do not reflect the others' pace
+            self._lead.pause()  # a backlog: arrival times do not reflect the others' pace
 
     async def _take_closed(self, key: Key, count: int) -> None:
         closed = self._closed[key]
-        await until(self._news, lambda: len(closed) >= count, self.world.me, f"a round of {key[0]}")
+        await until(self._round_closed, lambda: len(closed) >= count, self.world.me, f"a round of {key[0]}")
         for _ in range(count):
-            self._note(closed.pop(0))
+            self._record_round(closed.pop(0))
 
-    def _note(self, message: Message) -> None:
+    def _record_round(self, message: Message) -> None:
         name, steps, _ = parse_round(message)
         if name not in self._by_name:
             raise BadMessage(
@@ -333,8 +348,9 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         if message.source not in self._by_name[name].owners.peers:  # closed by a former member, among other peers
             return
         own = self._own[self._by_name[name].key]
-        own.rounds[message.tag.step], own.until = message, max(own.until, steps)
-        self._front.record(steps, self.world.now())
+        own.rounds[message.tag.step] = message
+        own.requested_at = max(own.requested_at, steps)
+        self._lead.record(steps, self.world.now())
 
     async def _wait_for(self, block: Block, number: int) -> None:
         """Wait for the result of round `number` of `block`."""
@@ -342,7 +358,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
             if block.key in self._syncers:
                 await self._take_closed(block.key, 1)
             else:
-                self._note(await patiently(lambda: self.world.recv_any(ROUND)))
+                self._record_round(await patiently(lambda: self.world.recv_any(ROUND)))
 
     def merged(self, done: int, peer: Peer) -> int:
         """Up to the last round that counted `peer`, taking the minimum over buckets."""
@@ -360,13 +376,14 @@ class DecoupledDiLoCo(diloco.DiLoCo):
                 }
                 self._owed.discard(block.key)
             counts = block.owners.peers.index(self.world.me) in contributors
-            late = self._done - own.said[0] > self._rounds.overlap
+            late = self._done - own.sent[0] > self._rounds.overlap
             take = partial(self._outer_step, block, message, snapshot, counts=counts, late=late)
             await self.compute("outer", take, (8.0 + len(contributors)) * block.nbytes)
             if not self.world.numeric:
                 block.shared_version += 1
             if counts:
-                own.pending, own.counted = None, own.said
+                own.pending = None
+                own.counted = own.sent
             own.missed = own.pending is None and not counts
 
     def _outer_step(
@@ -374,12 +391,13 @@ class DecoupledDiLoCo(diloco.DiLoCo):
     ) -> None:
         """Take the outer step, keeping the local progress that has not been counted yet."""
         state = block.mixing_state
-        x, before = block.x.to(block.g.dtype), state[ANCHOR]
+        x = block.x.to(block.g.dtype)
+        before = state[ANCHOR]
         mine = x - (snapshot.x if snapshot is not None and counts else before)
         if snapshot is not None and not counts:
             snapshot.x.sub_(before)
-        elif snapshot is not None and snapshot.left is not None:
-            state[MEMORY] = snapshot.left
+        elif snapshot is not None and snapshot.residual is not None:
+            state[RESIDUAL] = snapshot.residual
         anchor = self.advance(block, self._result(block, message))
         if snapshot is not None and not counts:
             snapshot.x.add_(anchor)
@@ -411,12 +429,12 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         for task in self._sends:
             await task
         self._sends.clear()
-        self._front.pause()
+        self._lead.pause()
 
     async def _agree(self, peers: Sequence[Peer], blocks: Sequence[Block], *, last: bool) -> None:
         world = self.world
         part = (blocks[0].spec.name,)
-        times = torch.tensor([[self._own[block.key].times for block in blocks]])
+        times = torch.tensor([[self._own[block.key].sent_count for block in blocks]])
         like = times.new_empty(len(peers), len(blocks))
         sent_counts = await decide_at_leader(
             world, peers, Tag("said", self._settled, part), times, torch.cat, answer=like, patient=True
@@ -425,7 +443,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         for k, block in enumerate(blocks):
             if block.key in self._syncers:
                 counts = dict(zip(peers, sent_counts[:, k].tolist(), strict=True)) if world.numeric else {}
-                await self._syncers[block.key].quiet(counts)
+                await self._syncers[block.key].drain(counts)
                 closed[k] = self._syncers[block.key].round
         if last:
             for serving in self._serving:

@@ -23,11 +23,11 @@ from pydantic import Field
 from shoal.compress import parse
 from shoal.core.state import Block
 from shoal.core.world import Message, Payload, Peer, Tag
-from shoal.mixing._base import Base, chosen, topology_of
-from shoal.mixing._encoding import Coded, FeedbackOptions
+from shoal.mixing._base import BaseMixing, options_of, topology_of
+from shoal.mixing._encoding import BucketCodec, FeedbackOptions
 from shoal.mixing._protocol import Context, Traits
 
-MEMORY = "deep-squeeze.error"
+RESIDUAL = "deep-squeeze.error"
 
 
 class Options(FeedbackOptions):
@@ -39,20 +39,22 @@ class Options(FeedbackOptions):
     )
 
 
-class DeepSqueeze(Base):
+class DeepSqueeze(BaseMixing):
     """A worker without neighbours in a step leaves its residual unchanged."""
 
     traits = Traits(topology=True, lends=True, vectors=1, reforms=True, forgets=True)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        options = chosen(context, Options)
-        self.topology, self.eta = topology_of(context), options.eta
-        self.coded = Coded(self.world, parse(options.codec), hint="lower mixing.eta or optimizer.lr")
+        options = options_of(context, Options)
+        self.topology = topology_of(context)
+        self.eta = options.eta
+        self.coded = BucketCodec(self.world, parse(options.codec), hint="lower mixing.eta or optimizer.lr")
 
     async def update(self, block: Block, t: int) -> None:
         where = (block.owners.peers, block.owners.island, t, self.world.me)
-        takes, gives = self.topology.takes(*where), self.topology.gives(*where)
+        takes = self.topology.takes(*where)
+        gives = self.topology.gives(*where)
         scale = await self.gate.scale(block, t)
         if len(takes) == 1 and not gives:
             await self.step(block, scale=scale)
@@ -71,7 +73,7 @@ class DeepSqueeze(Base):
 
     def _encode(self, block: Block, t: int) -> Payload:
         """Encode the updated parameters plus the residual."""
-        memory = block.mixing_state.setdefault(MEMORY, torch.zeros_like(block.g))
+        memory = block.mixing_state.setdefault(RESIDUAL, torch.zeros_like(block.g))
         memory.add_(block.x)
         body = self.coded.pack(block, memory, t)
         block.layout.clear_padding(memory.sub_(self.coded.unpack(body, memory)))
@@ -81,7 +83,8 @@ class DeepSqueeze(Base):
         self, block: Block, takes: Mapping[Peer, float], messages: Mapping[Peer, Message], body: Payload
     ) -> None:
         """Apply the consensus step, summing in peer order; 16-bit parameters are summed in float32."""
-        own, moved = self.coded.unpack(body, block.g), torch.zeros_like(block.g)
+        own = self.coded.unpack(body, block.g)
+        moved = torch.zeros_like(block.g)
         for peer, message in messages.items():
             moved.add_(self.coded.unpack_from(message, block.g).sub_(own), alpha=self.eta * takes[peer])
         block.step(block.layout.clear_padding(moved.add_(block.x)), 0.0)

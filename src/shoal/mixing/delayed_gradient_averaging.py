@@ -27,7 +27,7 @@ from torch import Tensor
 
 from shoal.core.state import Block
 from shoal.core.world import Key, Tag
-from shoal.mixing._base import chosen
+from shoal.mixing._base import options_of
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._two_hops import ordered_sum
 from shoal.mixing.all_reduce import AllReduce
@@ -35,7 +35,8 @@ from shoal.mixing.all_reduce import Options as CodedOptions
 from shoal.mixing.pipe_sgd import PipeSGD
 from shoal.utils.finite import finite
 
-AGREED, RATE = "delayed.agreed", "delayed.rate"
+AGREED = "delayed.agreed"
+RATE = "delayed.rate"
 """State keys: y [numel], and the learning rate of the step ahead, which is reused when that step is redone."""
 
 
@@ -55,7 +56,7 @@ class DelayedGradientAveraging(PipeSGD):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        late = chosen(context, Options).late
+        late = options_of(context, Options).late
         late = 1.0 if late == "auto" else late  # there was no plan
         self._all_late = late == 1.0  # the same on all stages of a pipeline, which share one gate
         self._late: set[Key] = set()
@@ -72,13 +73,17 @@ class DelayedGradientAveraging(PipeSGD):
         if block.key in self._flight:
             await self._flight.pop(block.key)
         nothing = (block.wire, block.wire)
-        mine, own = await self.compute("turn", partial(self._take, block), 6.0 * block.wire_nbytes, timing=nothing)
+        mine, own = await self.compute(
+            "turn", partial(self._take_gradient, block), 6.0 * block.wire_nbytes, timing=nothing
+        )
         if self._all_late:
-            self._flight[block.key] = self.world.spawn(self._agree(block, mine, t), "reduce")
+            self._flight[block.key] = self.world.spawn(self._reduce_and_store(block, mine, t), "reduce")
         scale = await self.gate.scale(block, t)
         if not self._all_late:  # sent only now, so that the undelayed sums had the links to themselves
-            self._flight[block.key] = self.world.spawn(self._agree(block, mine, t), "reduce")
-        await self.compute("update", partial(_move, block, own, scale), 2.0 * block.update_bytes + 8.0 * block.nbytes)
+            self._flight[block.key] = self.world.spawn(self._reduce_and_store(block, mine, t), "reduce")
+        await self.compute(
+            "update", partial(_correct_and_step_ahead, block, own, scale), 2.0 * block.update_bytes + 8.0 * block.nbytes
+        )
 
     async def reduce(self, block: Block, wire: Tensor, t: int) -> None:
         if self._coded_sum is None:
@@ -86,7 +91,7 @@ class DelayedGradientAveraging(PipeSGD):
         else:
             await super().reduce(block, wire, t)
 
-    def _take(self, block: Block) -> tuple[Tensor, Tensor]:
+    def _take_gradient(self, block: Block) -> tuple[Tensor, Tensor]:
         """Two copies of the local `wire`, to sum and to step ahead with. The last mean takes its place for the gate.
 
         Before the first mean the local gradient does, unless undelayed buckets need the gate to agree on all workers.
@@ -99,9 +104,10 @@ class DelayedGradientAveraging(PipeSGD):
         return mine, own
 
 
-def _move(block: Block, own: Tensor, scale: float) -> None:
+def _correct_and_step_ahead(block: Block, own: Tensor, scale: float) -> None:
     """Redo the last step with the mean gradient to get y(t), then step ahead with `own`."""
-    state, rate = block.mixing_state, block.lr
+    state = block.mixing_state
+    rate = block.lr
     with torch.no_grad():
         if AGREED in state:
             block.lr = float(state[RATE])

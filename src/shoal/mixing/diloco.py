@@ -33,14 +33,16 @@ from torch import Tensor
 from shoal.core.state import Block
 from shoal.core.world import Key, Peer, Tag
 from shoal.errors import UserError
-from shoal.mixing._averaging import Averaging, Row
-from shoal.mixing._base import chosen
+from shoal.mixing._averaging import Averaging, MixingRow
+from shoal.mixing._base import options_of
 from shoal.mixing._encoding import FeedbackOptions
 from shoal.mixing._guard import GuardOptions
 from shoal.mixing._protocol import Context, Outer, Traits
 from shoal.utils.units import WrongValueError
 
-ANCHOR, MOMENTUM, MEAN = "diloco.anchor", "diloco.momentum", "diloco.mean"
+ANCHOR = "diloco.anchor"
+MOMENTUM = "diloco.momentum"
+MEAN = "diloco.mean"
 KEEP_WITH_OVERLAP = 0.5
 """The default of `keep` with overlap (the paper's alpha)."""
 
@@ -120,7 +122,7 @@ class DiLoCo(Averaging):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.options = chosen(context, self.kind)
+        self.options = options_of(context, self.kind)
         self._fragment = self._fragments()
         count = max(self._fragment.values(), default=0) + 1
         self._offset = {key: p * self.options.period // count for key, p in self._fragment.items()}
@@ -134,7 +136,8 @@ class DiLoCo(Averaging):
         Raises:
             UserError: there are fewer buckets than fragments, or the workers' buckets differ.
         """
-        options, n = self.options, len(self.blocks)
+        options = self.options
+        n = len(self.blocks)
         wanted = min(options.period, n) if options.fragments is None else options.fragments
         if wanted == 1 or n == 0:
             return {block.key: 0 for block in self.blocks}
@@ -145,7 +148,7 @@ class DiLoCo(Averaging):
             problem = "the pipeline replicas are split differently, so workers would not agree on the fragments"
             raise UserError(problem, key="mixing.fragments", value=wanted, hint="write 1")
         if options.pattern == "even":
-            return _packed({block.key: block.nbytes for block in self.blocks}, wanted)
+            return _balanced_fragments({block.key: block.nbytes for block in self.blocks}, wanted)
         strided = options.pattern == "strided"
         return {b.key: k % wanted if strided else k * wanted // n for k, b in enumerate(self.blocks)}
 
@@ -180,16 +183,16 @@ class DiLoCo(Averaging):
             return self.average(
                 block, block.owners.peers, tag, delta, coded=self._coded, centre=partial(self.last_mean, block)
             )
-        here = await self.compute("outer", block.x.clone, 2.0 * block.nbytes, timing=block.x)
-        return self._pseudo_gradient(block, tag, self.row(block.owners, t // self.options.period), here)
+        own = await self.compute("outer", block.x.clone, 2.0 * block.nbytes, timing=block.x)
+        return self._pseudo_gradient(block, tag, self.row(block.owners, t // self.options.period), own)
 
     def last_mean(self, block: Block) -> Tensor:
         """A moving average of past pseudo-gradients, used as the centre of a robust mean."""
         return block.mixing_state[MOMENTUM] * (1.0 - self.options.outer_momentum)
 
-    async def _pseudo_gradient(self, block: Block, tag: Tag, row: Row, here: Tensor) -> Tensor:
-        there = await self.exchange(block, tag, row, here)
-        return await self.compute("outer", lambda: block.mixing_state[ANCHOR] - there, 3.0 * block.nbytes, timing=there)
+    async def _pseudo_gradient(self, block: Block, tag: Tag, row: MixingRow, own: Tensor) -> Tensor:
+        mixed = await self.exchange(block, tag, row, own)
+        return await self.compute("outer", lambda: block.mixing_state[ANCHOR] - mixed, 3.0 * block.nbytes, timing=mixed)
 
     async def _finish_round(self, block: Block) -> None:
         """Take the outer step of `block` if a mean is pending; in a run's first steps none is."""
@@ -207,8 +210,10 @@ class DiLoCo(Averaging):
 
     def advance(self, block: Block, mean: Tensor) -> Tensor:
         """Update and return theta for the pseudo-gradient `mean`, which is overwritten; `block.x` is unchanged."""
-        options, state = self.options, block.mixing_state
-        anchor, momentum = state[ANCHOR], state[MOMENTUM]
+        options = self.options
+        state = block.mixing_state
+        anchor = state[ANCHOR]
+        momentum = state[MOMENTUM]
         momentum.mul_(options.outer_momentum).add_(mean)
         step = mean.add_(momentum, alpha=options.outer_momentum) if options.nesterov else momentum
         block.shared_version += 1
@@ -216,7 +221,8 @@ class DiLoCo(Averaging):
 
     def merged(self, done: int, peer: Peer) -> int:
         """Up to the last outer step that every fragment has taken."""
-        period, late = self.options.period, self.options.overlap + max(self._offset.values(), default=0)
+        period = self.options.period
+        late = self.options.overlap + max(self._offset.values(), default=0)
         return self.reached(max(0, done - late) // period, peer) * period
 
     def awaited(self, t: int) -> int:
@@ -229,9 +235,10 @@ class DiLoCo(Averaging):
                 block.mixing_state[MEAN] = await self._flight[block.key]
 
 
-def _packed(sizes: Mapping[Key, int], count: int) -> dict[Key, int]:
+def _balanced_fragments(sizes: Mapping[Key, int], count: int) -> dict[Key, int]:
     """Assign buckets, largest first, each to the fragment with the fewest bytes so far."""
-    filled, found = [0] * count, dict[Key, int]()
+    filled = [0] * count
+    found = dict[Key, int]()
     for key, size in sorted(sizes.items(), key=lambda each: -each[1]):
         found[key] = min(range(count), key=lambda p: (filled[p], p))
         filled[found[key]] += size

@@ -24,7 +24,7 @@ from torch import Tensor
 
 from shoal.core.state import Block
 from shoal.mixing._averaging import Averaging
-from shoal.mixing._base import chosen
+from shoal.mixing._base import options_of
 from shoal.mixing._protocol import Context, HeavyBall, Traits
 from shoal.utils import registry
 
@@ -54,7 +54,7 @@ class DMSGD(Averaging):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.options = chosen(context, Options)
+        self.options = options_of(context, Options)
 
     async def begin(self, t: int) -> int:
         for block in self.blocks:

@@ -29,7 +29,7 @@ from torch import Tensor
 from shoal.core.state import Block
 from shoal.core.world import Tag
 from shoal.mixing._averaging import Averaging
-from shoal.mixing._base import chosen
+from shoal.mixing._base import options_of
 from shoal.mixing._protocol import Context, Traits
 from shoal.utils import registry
 
@@ -52,11 +52,12 @@ class DPOSG(Averaging):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.rounds = chosen(context, Options).rounds
+        self.rounds = options_of(context, Options).rounds
 
     async def update(self, block: Block, t: int) -> None:
         scale = await self.gate.scale(block, t)
-        before, then = partial(self._before, block), partial(self._moved, block)
+        before = partial(self._before, block)
+        then = partial(self._moved, block)
         mixed = await self.step(block, scale=scale, base=before, then=then, vectors=6, timing=block.x)
         for k in range(self.rounds):
             row = self.row(block.owners, t * self.rounds + k)

@@ -19,19 +19,21 @@ from torch import Tensor
 
 from shoal.core.state import Block
 from shoal.core.world import Key
-from shoal.mixing._encoding import CodecOptions, refuse_coarse
+from shoal.mixing._encoding import CompressionOptions, refuse_coarse
 from shoal.mixing._estimates import Estimates
 from shoal.mixing._protocol import Context
 
-KEEPS = 0.9
+LEAST_CONTRACTION = 0.9
 """The smallest accepted contraction; 8 bits qualify. CHOCO's authors saw 4 bits diverge on 8 workers."""
 
 
-class Options(CodecOptions):
+class Options(CompressionOptions):
     @model_validator(mode="after")
-    def _fine(self) -> Options:
+    def _check_codec(self) -> Options:
         why = "the compression error of an extrapolation grows with every step"
-        refuse_coarse(self.codec, below=KEEPS, why=why, hint='write "int8" or "fp16", or mixing.name = "choco"')
+        refuse_coarse(
+            self.codec, below=LEAST_CONTRACTION, why=why, hint='write "int8" or "fp16", or mixing.name = "choco"'
+        )
         return self
 
 

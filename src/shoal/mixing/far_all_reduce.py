@@ -15,7 +15,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from shoal.mixing import delayed_gradient_averaging as delayed
-from shoal.mixing._base import chosen
+from shoal.mixing._base import options_of
 from shoal.mixing._encoding import CodecName
 from shoal.mixing._protocol import Context
 
@@ -34,7 +34,7 @@ class FarAllReduce(delayed.DelayedGradientAveraging):
     """`DelayedGradientAveraging` with other defaults."""
 
     def __init__(self, context: Context) -> None:
-        super().__init__(replace(context, options=chosen(context, Options)))
+        super().__init__(replace(context, options=options_of(context, Options)))
 
 
 strategy = FarAllReduce

@@ -30,7 +30,7 @@ from shoal.core.world import Message, Payload, Peer, Work, dense
 from shoal.data import samples_at
 from shoal.errors import BadMessage
 from shoal.mixing import federated
-from shoal.mixing._base import chosen
+from shoal.mixing._base import options_of
 from shoal.mixing._encoding import tensors_of
 from shoal.mixing._perceptron import descend
 from shoal.mixing._protocol import Context
@@ -77,7 +77,7 @@ class FedDTL(federated.Federated):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._own = chosen(context, Options)
+        self._options = options_of(context, Options)
         self._prepared = -1
         self._embedded: list[tuple[Tensor, Tensor]] = []
         text = torch.tensor([is_text(name) for name in self.shared.names])
@@ -104,13 +104,15 @@ class FedDTL(federated.Federated):
     @torch.no_grad()
     def _prepare(self, number: int, *, trains: bool) -> None:
         """Fix the class embeddings and the objective of a round."""
-        own, model = self._own, self._model
+        own = self._options
+        model = self._model
         reinforced = number >= own.supervised_rounds
         if reinforced and SUPERVISED not in self.blocks[0].mixing_state:
             self.shared.write(SUPERVISED, self.shared.read(federated.GLOBAL))
         if not trains:
             return
-        model.anchors, model.reinforcement = model.embed_classes(), None
+        model.anchors = model.embed_classes()
+        model.reinforcement = None
         if reinforced:
             model.reinforcement = Reinforcement(
                 latest=self._stored(federated.GLOBAL, text=False),
@@ -121,11 +123,14 @@ class FedDTL(federated.Federated):
     @torch.no_grad()
     def encode(self, update: Tensor, t: int) -> Payload:
         assert self.context.loaded is not None
-        train, like = self.context.loaded.corpus.train, self.shared.like
-        count, batch = min(self._own.embeddings, len(train)), max(1, min(self.context.batch, 32))
+        train = self.context.loaded.corpus.train
+        like = self.shared.like
+        count = min(self._options.embeddings, len(train))
+        batch = max(1, min(self.context.batch, 32))
         start = t // self.options.period * count
         samples = samples_at(train, self.world.rng("embeddings").initial_seed(), [(start, start + count)])
-        embeddings, labels = list[Tensor](), list[Tensor]()
+        embeddings = list[Tensor]()
+        labels = list[Tensor]()
         for first in range(0, count, batch):
             pixels, classes = train.batch(samples[first : first + batch])
             embeddings.append(self._model.embed_images(pixels.to(like)).float().cpu())
@@ -133,8 +138,9 @@ class FedDTL(federated.Federated):
         return dense(update[self._is_image], torch.cat(embeddings), torch.cat(labels))
 
     def decode(self, message: Message) -> Tensor:
-        body, model = message.body, self._model
-        count = min(body.tensors[-1].numel(), self._own.embeddings) if body.tensors else 0
+        body = message.body
+        model = self._model
+        count = min(body.tensors[-1].numel(), self._options.embeddings) if body.tensors else 0
         update = self.shared.like.clone()
         rows = torch.empty(count, model.embedding_size, dtype=torch.float32), torch.empty(count, dtype=torch.int64)
         adapter, embeddings, labels = tensors_of(message, (update[self._is_image], *rows))
@@ -145,15 +151,17 @@ class FedDTL(federated.Federated):
         return update
 
     def aggregate(self, updates: Mapping[Peer, Tensor], weights: Mapping[Peer, float], t: int) -> Tensor:
-        mean, model = super().aggregate(updates, weights, t), self._model
+        mean = super().aggregate(updates, weights, t)
+        model = self._model
         embeddings, labels = (torch.cat(parts).to(mean.device) for parts in zip(*self._embedded, strict=True))
-        self._embedded, adapter = [], self._stored(federated.GLOBAL, text=True)
-        optimizer = torch.optim.Adam([value.requires_grad_() for value in adapter.values()], lr=self._own.text_lr)
+        self._embedded = []
+        adapter = self._stored(federated.GLOBAL, text=True)
+        optimizer = torch.optim.Adam([value.requires_grad_() for value in adapter.values()], lr=self._options.text_lr)
 
         def loss() -> Tensor:
             return F.cross_entropy(model.logits(embeddings.to(mean), model.embed_classes(adapter)), labels)
 
-        for _ in range(self._own.text_steps):
+        for _ in range(self._options.text_steps):
             descend(optimizer, loss)
         changes = {block: torch.zeros_like(block.g) for block in self.blocks}
         before = self._stored(federated.GLOBAL, text=True)

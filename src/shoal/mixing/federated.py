@@ -33,20 +33,24 @@ from shoal.core.privacy.noise import Budget, clipped, gaussian
 from shoal.core.state import Block, transfer
 from shoal.core.world import Message, Payload, Peer, Work
 from shoal.errors import Diverged
-from shoal.mixing._base import Base, chosen
-from shoal.mixing._encoding import Coded
+from shoal.mixing._base import BaseMixing, options_of
+from shoal.mixing._encoding import BucketCodec
 from shoal.mixing._federated_options import Options
-from shoal.mixing._federated_round import SPENT, UPDATE, Invitation, Result, Round
+from shoal.mixing._federated_round import SPENT, UPDATE, FederatedRound, RoundInvitation, RoundResult
 from shoal.mixing._merge import weighted_mean
 from shoal.mixing._protocol import Context, Traits
-from shoal.mixing._shared import Shared
+from shoal.mixing._shared import SharedParameters
 from shoal.utils.finite import finite
 from shoal.utils.text import plural
 
-GLOBAL, FIRST_MOMENT, SECOND_MOMENT = "federated.global", "federated.first-moment", "federated.second-moment"
-CLOSED, TRAINED = "federated.closed", "federated.trained"
+GLOBAL = "federated.global"
+FIRST_MOMENT = "federated.first-moment"
+SECOND_MOMENT = "federated.second-moment"
+CLOSED = "federated.closed"
+TRAINED = "federated.trained"
 """The number of steps after which the last round ended, and its value when this member last took a local step."""
-RESIDUAL, BROADCAST_RESIDUAL = "federated.residual", "federated.broadcast-residual"
+RESIDUAL = "federated.residual"
+BROADCAST_RESIDUAL = "federated.broadcast-residual"
 ROUND_VECTORS = 3
 """The global model, and at the end of a round an update and the mean."""
 NOISE_DEVIATIONS = 10
@@ -58,7 +62,7 @@ Aggregate = tuple[Sequence[Peer], Tensor | None]
 members but the aggregator."""
 
 
-class Federated(Base):
+class Federated(BaseMixing):
     """Subclasses override `choose_clients`, `weight`, `make_update`, `encode`, `decode`, `aggregate` or `server_step`.
 
     All but the first two run inside a computation. Their vectors are flat, as `shared` describes. An interrupted round
@@ -82,11 +86,11 @@ class Federated(Base):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.options = options = chosen(context, self.kind)
-        self.shared = Shared(self.blocks, options.personal)
+        self.options = options = options_of(context, self.kind)
+        self.shared = SharedParameters(self.blocks, options.personal)
         self.peers = self.blocks[0].owners.peers
         self.pending: dict[str, Tensor] = {}
-        """Vectors that are stored, as by `Shared.write`, when the round has succeeded."""
+        """Vectors that are stored, as by `SharedParameters.write`, when the round has succeeded."""
         self.budget = options.privacy and Budget(options.privacy.epsilon, options.privacy.delta, None)
         """This member's privacy budget. The worker replaces it with one that outlasts the epoch."""
         self.notices: list[str] = []
@@ -96,7 +100,9 @@ class Federated(Base):
         """Whether too few members have any privacy budget left, so that the run must end. All members agree."""
         self.on_round: Callable[[Sequence[Peer]], None] = lambda contributors: None
         """Called, inside a computation, whenever a round has changed the global model."""
-        self._up, self._down = (Coded(self.world, parse(name)) for name in (options.codec, options.broadcast_codec))
+        self._up, self._down = (
+            BucketCodec(self.world, parse(name)) for name in (options.codec, options.broadcast_codec)
+        )
         self._closed: int | None = None
         self._trained = self._spent = False
         self._sampled: tuple[int, Sequence[Peer]] = (-1, ())
@@ -106,11 +112,11 @@ class Federated(Base):
     def choose_clients(self, number: int) -> Sequence[Peer]:
         """The members that train in round `number`, sorted. All members must choose alike."""
         idle = set(self.context.idle)
-        able = [peer for peer in self.peers if peer not in idle] if idle else self.peers
+        eligible = [peer for peer in self.peers if peer not in idle] if idle else self.peers
         if self.options.clients is None:
-            return able
-        order = torch.randperm(len(able), generator=self.world.rng("clients", number))
-        return sorted(able[k] for k in order[: self.options.clients].tolist())
+            return eligible
+        order = torch.randperm(len(eligible), generator=self.world.rng("clients", number))
+        return sorted(eligible[k] for k in order[: self.options.clients].tolist())
 
     def weight(self) -> float:
         """The weight of this member's update. Differential privacy needs equal weights."""
@@ -138,7 +144,8 @@ class Federated(Base):
 
     def server_step(self, model: Tensor, mean: Tensor) -> Tensor:
         """The next global model. Every member computes it from the broadcast `mean`; `model` may be overwritten."""
-        options, shared = self.options, self.shared
+        options = self.options
+        shared = self.shared
         if options.server == "sgd":
             return model.add_(mean, alpha=options.lr)
         first = shared.read(FIRST_MOMENT).lerp_(mean, 1 - options.server_beta1)
@@ -147,7 +154,7 @@ class Federated(Base):
         shared.write(SECOND_MOMENT, second)
         return model.addcdiv_(first, second.sqrt_().add_(options.server_tau), value=options.lr)
 
-    async def after_round(self, round_: Round, *, skipped: bool) -> None:
+    async def after_round(self, round_: FederatedRound, *, skipped: bool) -> None:
         """All members call this when a round has ended. It may communicate, and a failure does not repeat it."""
 
     # ---------------------------------------------------------------------------------------------------- local steps
@@ -217,7 +224,8 @@ class Federated(Base):
         return done // self.options.period * self.options.period
 
     def awaited(self, t: int) -> int:
-        last, steps = t + (-t - 1) % self.options.period, self.context.steps
+        last = t + (-t - 1) % self.options.period
+        steps = self.context.steps
         return last if steps is None else max(t, min(last, steps - 1))
 
     def global_model(self, block: Block) -> Tensor:
@@ -227,7 +235,8 @@ class Federated(Base):
     def public_state(self, block: Block) -> transfer.State:
         """What another member may receive of `block`: the global model and the server optimizer's state."""
         state = transfer.export_state(block, self.traits.common, equal=False, whole=False)
-        shared, trained = set(self.shared.names), GLOBAL in block.mixing_state
+        shared = set(self.shared.names)
+        trained = GLOBAL in block.mixing_state
         return {
             key: value
             for key, value in state.items()
@@ -237,7 +246,9 @@ class Federated(Base):
     # ------------------------------------------------------------------------------------------------ end of a round
 
     async def _close_round(self, t: int) -> None:
-        options, round_, self.pending = self.options, Round(self.world, self.peers, t), {}
+        options = self.options
+        round_ = FederatedRound(self.world, self.peers, t)
+        self.pending = {}
         weight = SPENT if self._spent else self.weight() if self._trained else 0.0
         early = self.uploads_early and options.fewest == 1
         invitation = await round_.offer(weight, fewest=options.fewest, sampled=self.clients(t), early=early)
@@ -253,7 +264,8 @@ class Federated(Base):
             else:
                 result = await round_.result(fewest=options.fewest, sampled=self.clients(t))
             await self.compute("round", partial(self._apply, result, t), 8.0 * self.shared.nbytes)
-        self._closed, self._trained = t + 1, False
+        self._closed = t + 1
+        self._trained = False
         self._report(result, t)
         if update is not None:
             await self._check_budget()
@@ -265,35 +277,43 @@ class Federated(Base):
         return await self.world.run(partial(self._private_update, t), work, timing=self.shared.like)
 
     def _private_update(self, t: int) -> Tensor:
-        update, privacy = self.make_update(t), self.options.privacy
+        update = self.make_update(t)
+        privacy = self.options.privacy
         if not finite(update):
             raise Diverged(f"peer {self.world.me!r} at step {t}: its update is not finite; lower optimizer.lr")
         if privacy is None or self.budget is None:
             return update
         if not self.budget.spend(privacy.noise):
             raise RuntimeError("an update was offered without any privacy budget")
-        return (clipped(update.cpu(), privacy.clip) + gaussian(update.numel(), self._deviation)).to(update)
+        return (clipped(update.cpu(), privacy.clip) + gaussian(update.numel(), self._noise_deviation)).to(update)
 
     @property
-    def _deviation(self) -> float:
-        """Of this member's noise. In a secure sum, the fewest permitted members together add the full variance."""
-        options, privacy = self.options, self.options.privacy
+    def _noise_deviation(self) -> float:
+        """The standard deviation of this member's noise. In a secure sum, the fewest permitted members together add the
+        full variance."""
+        options = self.options
+        privacy = self.options.privacy
         return privacy.noise * privacy.clip / math.sqrt(options.fewest if options.secure else 1) if privacy else 0.0
 
     def _warn_of_noise(self) -> None:
-        privacy, members = self.options.privacy, min(self.options.clients or len(self.peers), len(self.peers))
+        privacy = self.options.privacy
+        members = min(self.options.clients or len(self.peers), len(self.peers))
         if privacy is None or members < self.options.fewest:
             return
-        ratio = self._deviation / privacy.clip * math.sqrt(self.shared.numel / members)
+        ratio = self._noise_deviation / privacy.clip * math.sqrt(self.shared.numel / members)
         if ratio > OVERWHELMING_NOISE:
             self.warnings.append(
                 f"with {plural(members, 'member')}, a round's noise is {ratio:,.0f} times as large as its update, so"
                 " the model will hardly learn; mixing.privacy needs far more members or fewer trained parameters"
             )
 
-    async def _plain_mean(self, round_: Round, invitation: Invitation, update: Tensor | None) -> Aggregate:
+    async def _plain_mean(
+        self, round_: FederatedRound, invitation: RoundInvitation, update: Tensor | None
+    ) -> Aggregate:
         """Send `update`, if there is one, and as the aggregator receive and combine all."""
-        world, shared, tag = self.world, self.shared, round_.tag(UPDATE)
+        world = self.world
+        shared = self.shared
+        tag = round_.tag(UPDATE)
         messages: dict[Peer, Message] = {}
         if update is not None:
             work = Work("round", touched_bytes=3.0 * shared.nbytes, lane="update", slow=self.runs_networks)
@@ -314,15 +334,21 @@ class Federated(Base):
         work = Work("round", touched_bytes=touched, lane="update", slow=self.runs_networks)
         return [*messages], await world.run(mean, work, timing=shared.like)
 
-    async def _secure_mean(self, round_: Round, invitation: Invitation, update: Tensor | None) -> Aggregate:
+    async def _secure_mean(
+        self, round_: FederatedRound, invitation: RoundInvitation, update: Tensor | None
+    ) -> Aggregate:
         """As `_plain_mean`, but no update is ever unmasked."""
         from shoal.core.privacy.secagg import TooFewClients
         from shoal.core.privacy.secure_sum import from_integers, secure_sum, to_integers
 
-        options, shared, weights = self.options, self.shared, invitation.weights
+        options = self.options
+        shared = self.shared
+        weights = invitation.weights
         if update is None and not weights:
             return (), None
-        bound = options.privacy.clip + NOISE_DEVIATIONS * self._deviation if options.privacy else options.secure_bound
+        bound = (
+            options.privacy.clip + NOISE_DEVIATIONS * self._noise_deviation if options.privacy else options.secure_bound
+        )
 
         def quantise(update: Tensor) -> Tensor:
             if float(update.abs().max()) > bound:
@@ -359,14 +385,14 @@ class Federated(Base):
         size = self._down.size(self.shared.numel, self.shared.dtype)
         return await self.compute("round", encode, 3.0 * self.shared.nbytes, timing=size)
 
-    def _with_feedback(self, coded: Coded, key: str, vector: Tensor, t: int, direction: int) -> Payload:
+    def _with_feedback(self, coded: BucketCodec, key: str, vector: Tensor, t: int, direction: int) -> Payload:
         block = self.shared.blocks[0]
         if coded.codec.lossless:
             return coded.pack_any(block, vector, t, direction)
         self.pending[key] = torch.empty_like(vector)
         return coded.pack_with_error(block, vector, self.shared.read(key), self.pending[key], t, direction)
 
-    def _apply(self, result: Result, t: int) -> None:
+    def _apply(self, result: RoundResult, t: int) -> None:
         """End the round for all buckets in one computation, which a failure cannot interrupt."""
         shared = self.shared
         if result.mean is not None:
@@ -383,8 +409,9 @@ class Federated(Base):
             if self.options.state == "reset":
                 block.reset_optimizer()
 
-    def _report(self, result: Result, t: int) -> None:
-        fewest, members = self.options.fewest, len(self.peers)
+    def _report(self, result: RoundResult, t: int) -> None:
+        fewest = self.options.fewest
+        members = len(self.peers)
         self.world.event("round", step=t, updates=result.updates, skipped=result.mean is None)
         self.exhausted = result.spent > 0 and members - len(self.context.idle) - result.spent < fewest
         if self.exhausted:

@@ -38,21 +38,24 @@ from torch import Generator, Tensor
 from shoal.core.world import Peer
 from shoal.errors import UserError
 from shoal.mixing import federated
-from shoal.mixing._base import chosen
-from shoal.mixing._federated_round import Round
+from shoal.mixing._base import options_of
+from shoal.mixing._federated_round import FederatedRound
 from shoal.mixing._merge import weighted_mean
 from shoal.mixing._perceptron import Perceptron, fit
 from shoal.mixing._protocol import Context
-from shoal.mixing._shared import Shared
+from shoal.mixing._shared import SharedParameters
 from shoal.mixing._user_embeddings import EmbeddingPredictor
 from shoal.utils import schema
 from shoal.utils.units import WrongValueError
 
-HIDDEN, FIT_STEPS, FIT_LR, FIT_BATCH = 16, 20, 3e-3, 512
+HIDDEN = 16
+FIT_STEPS = 20
+FIT_LR = 3e-3
+FIT_BATCH = 512
 COORDINATES = 2048
-"""The most that are drawn from one update, for testing and training."""
+"""The most coordinates that are drawn from one update, for testing and training."""
 REPLAYED = 16
-"""The network is trained on so many of the latest updates."""
+"""The number of latest updates on which the network is trained."""
 CHUNK = 1 << 18
 
 
@@ -90,12 +93,13 @@ class Predictor:
     """Learns from the updates of each round, and predicts those of absent members."""
 
     def __init__(self, max_error: float, generator: Generator) -> None:
-        self._max_error, self._generator = max_error, generator
+        self._max_error = max_error
+        self._generator = generator
         self._network: Perceptron | None = None
         self._examples: list[tuple[Tensor, Tensor]] = []
         self.visits: dict[Peer, Visit] = {}
         self.error = math.inf
-        """In the last test, relative to the error without the network."""
+        """The squared error in the last test, relative to the error without the network."""
 
     @property
     def trusted(self) -> bool:
@@ -104,10 +108,12 @@ class Predictor:
     def observe(self, updates: Mapping[Peer, Tensor], weights: Mapping[Peer, float], model: Tensor) -> None:
         """Test the network on the members that have returned, train it on them, and remember all `updates`."""
         drawn = torch.randint(len(model), (COORDINATES,), generator=self._generator).to(model.device)
-        total, weight = sum(weights[peer] * update[drawn] for peer, update in updates.items()), sum(weights.values())
+        total = sum(weights[peer] * update[drawn] for peer, update in updates.items())
+        weight = sum(weights.values())
         examples = list[tuple[Tensor, Tensor]]()
         for peer in sorted(updates.keys() & self.visits.keys()):
-            visit, update = self.visits[peer], updates[peer][drawn]
+            visit = self.visits[peer]
+            update = updates[peer][drawn]
             others = (total - weights[peer] * update) / ((weight - weights[peer]) or math.inf)
             if scale := _scale(visit):
                 features = _features(visit.update[drawn], model[drawn] - visit.model[drawn], others, scale)
@@ -127,7 +133,8 @@ class Predictor:
             return mean
         parts = zip(visit.update.split(CHUNK), (model - visit.model).split(CHUNK), mean.split(CHUNK), strict=True)
         found = torch.cat([self._network(_features(*part, scale))[:, 0] for part in parts]).to(mean) * scale
-        length, longest = float(found.norm()), float(max(visit.update.norm(), mean.norm()))
+        length = float(found.norm())
+        longest = float(max(visit.update.norm(), mean.norm()))
         if not math.isfinite(length):
             return mean
         return found * (longest / length) if length > longest else found
@@ -156,7 +163,7 @@ def _least_squares(features: Tensor, targets: Tensor) -> Tensor:
     return torch.linalg.lstsq(features.double(), targets.double(), driver="gelsd").solution.float()
 
 
-def _table(shared: Shared, name: str) -> tuple[slice, int]:
+def _table(shared: SharedParameters, name: str) -> tuple[slice, int]:
     """The elements of the matrix `name` in the shared vector, and the length of its rows.
 
     Raises:
@@ -176,14 +183,15 @@ class FedFNN(federated.Federated):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        options = chosen(context, Options)
+        options = options_of(context, Options)
         kind = Predictor if options.users is None else EmbeddingPredictor
         self.predictor = kind(options.max_error, self.world.rng("fedfnn"))
         self._users, self._width = (slice(0), 1) if options.users is None else _table(self.shared, options.users)
         self._announced: set[bool] = set()
 
     def aggregate(self, updates: Mapping[Peer, Tensor], weights: Mapping[Peer, float], t: int) -> Tensor:
-        mean, predictor = super().aggregate(updates, weights, t), self.predictor
+        mean = super().aggregate(updates, weights, t)
+        predictor = self.predictor
         if isinstance(predictor, EmbeddingPredictor):
             embeddings = self.shared.read(federated.GLOBAL)[self._users].view(-1, self._width)
             tables = [update[self._users].view(-1, self._width) for update in updates.values()]
@@ -193,16 +201,18 @@ class FedFNN(federated.Federated):
             return mean
         model = self.shared.read(federated.GLOBAL)
         predictor.observe(updates, weights, model)
-        present, total = mean, sum(weights.values())
+        present = mean
+        total = sum(weights.values())
         for peer in sorted(predictor.visits.keys() - updates.keys()) if predictor.trusted else ():
             weight = predictor.visits[peer].weight
             mean = weighted_mean([mean, predictor.predict(peer, model, present)], [total, weight])
             total += weight
         return mean
 
-    async def after_round(self, round_: Round, *, skipped: bool) -> None:
+    async def after_round(self, round_: FederatedRound, *, skipped: bool) -> None:
         """Log the guard's verdict, and tell the user the first time of each kind."""
-        error, trusted = self.predictor.error, self.predictor.trusted
+        error = self.predictor.error
+        trusted = self.predictor.trusted
         if math.isfinite(error):
             self.world.event("prediction", step=round_.t, error=error, used=trusted)
             if trusted not in self._announced:
@@ -211,5 +221,6 @@ class FedFNN(federated.Federated):
                 self.notices.append(f"predicted updates are {verdict} while their relative error is about {error:.2f}")
 
 
-traits, rhythm = federated.traits, federated.rhythm
+traits = federated.traits
+rhythm = federated.rhythm
 strategy = FedFNN

@@ -147,15 +147,18 @@ def spread(outer: Outer, weights: Callable[[int], NDArray[np.float64]], period: 
     """The asymptotic growth per round of the workers' disagreement without gradients; below 1 they converge."""
     w = weights(0)
     anchor = np.random.default_rng(0).normal(size=(len(w), 4))
-    momentum, growth = np.zeros_like(anchor), []
+    momentum = np.zeros_like(anchor)
+    growth = []
     for t in range(ROUNDS):
         w = weights(t) if period > 1 else w
-        anchor, momentum = anchor - anchor.mean(0), momentum - momentum.mean(0)
+        anchor = anchor - anchor.mean(0)
+        momentum = momentum - momentum.mean(0)
         size = float(np.hypot(np.linalg.norm(anchor), np.linalg.norm(momentum)))
         if size < TINY:
             return 0.0  # exact consensus
         growth.append(size)
-        anchor, momentum = anchor / size, momentum / size
+        anchor = anchor / size
+        momentum = momentum / size
         delta = anchor - w @ anchor
         momentum = outer.momentum * momentum + delta
         anchor = anchor - outer.lr * (delta + outer.momentum * momentum if outer.nesterov else momentum)

@@ -33,17 +33,17 @@ from shoal.compress import parse
 from shoal.compress.none import is_dense
 from shoal.core.state import Block
 from shoal.core.world import Message, Payload, Peer, Tag
-from shoal.mixing._averaging import Averaging, Row, among
-from shoal.mixing._base import chosen
-from shoal.mixing._encoding import CodecOptions, Coded, refuse_coarse
+from shoal.mixing._averaging import Averaging, MixingRow, without_missing
+from shoal.mixing._base import options_of
+from shoal.mixing._encoding import BucketCodec, CompressionOptions, refuse_coarse
 from shoal.mixing._guard import GuardOptions
 from shoal.mixing._protocol import Context, Traits
 
-KEEPS = 0.4
+LEAST_CONTRACTION = 0.4
 """The smallest accepted `Codec.contraction`."""
 
 
-class Options(GuardOptions, CodecOptions):
+class Options(GuardOptions, CompressionOptions):
     order: Literal["adapt-while-combine", "adapt-then-combine", "combine-then-adapt"] = Field(
         default="adapt-while-combine",
         description="When parameters are averaged: during a step's computation, after its update, or before its"
@@ -61,7 +61,9 @@ class Options(GuardOptions, CodecOptions):
     @model_validator(mode="after")
     def _fits(self) -> Options:
         why = "gossip sends the parameters themselves, not what changed"
-        refuse_coarse(self.codec, below=KEEPS, why=why, hint='write "fp16" or "int8", or mixing.name = "choco"')
+        refuse_coarse(
+            self.codec, below=LEAST_CONTRACTION, why=why, hint='write "fp16" or "int8", or mixing.name = "choco"'
+        )
         return self
 
 
@@ -75,8 +77,9 @@ class Gossip(Averaging):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        options = chosen(context, Options)
-        self.order, self._coded = options.order, Coded(self.world, parse(options.codec))
+        options = options_of(context, Options)
+        self.order = options.order
+        self._coded = BucketCodec(self.world, parse(options.codec))
         self.traits = traits(options)
         self._launched = -1  # the step whose mixes are in flight
 
@@ -121,17 +124,18 @@ class Gossip(Averaging):
         if not row.alone:
             self._flight[block.key] = self.world.spawn(self.mix(block, t, row), "mix")
 
-    async def mix(self, block: Block, t: int, row: Row, source: Tensor | None = None) -> Tensor:
+    async def mix(self, block: Block, t: int, row: MixingRow, source: Tensor | None = None) -> Tensor:
         if source is None and not is_dense(self._coded.codec):
             return await self._mix_coded(block, row, Tag("mix", t, block.key))
         return await super().mix(block, t, row, source)
 
-    async def _mix_coded(self, block: Block, row: Row, tag: Tag) -> Tensor:
+    async def _mix_coded(self, block: Block, row: MixingRow, tag: Tag) -> Tensor:
         """`mix` with a codec; groups exchange all-to-all."""
-        pack, size = partial(self._coded.pack, block, block.x, tag.step), self._coded.size(block.numel, block.x.dtype)
+        pack = partial(self._coded.pack, block, block.x, tag.step)
+        size = self._coded.size(block.numel, block.x.dtype)
         body = await self.compute("mix", pack, 2.0 * block.nbytes, timing=size)
         messages, sends = await self.swap(tag, row, body)
-        differ = partial(self._differ, block, tag.step, row.takes, messages, body)
+        differ = partial(self._mix_differences, block, tag.step, row.takes, messages, body)
         mixed = await self.compute("mix", differ, (len(messages) + 2) * block.nbytes, timing=block.x)
         for send in sends:
             await send
@@ -140,17 +144,18 @@ class Gossip(Averaging):
     def _read(self, message: Message, like: Tensor, dtype: torch.dtype) -> Tensor:
         return self._coded.unpack_from(message, like).to(dtype)
 
-    def _differ(
+    def _mix_differences(
         self, block: Block, t: int, takes: Mapping[Peer, float], messages: Mapping[Peer, Message], body: Payload
     ) -> Tensor:
         """``x_i + sum_j w_ij (C(x_j) - C(x_i))``, in the order of peers."""
-        like, mixed = block.x, block.x.to(block.g.dtype, copy=True)
+        like = block.x
+        mixed = block.x.to(block.g.dtype, copy=True)
         own = self._coded.unpack(body, like).to(mixed.dtype)
         reads = {peer: partial(self._read, message, like, mixed.dtype) for peer, message in messages.items()}
         if self.guard.on:
             received = self.guard.near(t, own, reads)
             if self.guard.robust:
-                row = self.guard.row(own, received, among(takes, self.world.me, received))
+                row = self.guard.row(own, received, without_missing(takes, self.world.me, received))
                 return block.layout.clear_padding(mixed.add_(row.sub_(own)))
             reads = {peer: partial(_itself, theirs) for peer, theirs in received.items()}
         for peer, read in reads.items():

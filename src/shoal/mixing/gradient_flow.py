@@ -26,7 +26,7 @@ from torch import Tensor
 
 from shoal.core.state import Block
 from shoal.core.world import Key, Peer, Tag, Task
-from shoal.mixing._base import Base, chosen
+from shoal.mixing._base import BaseMixing, options_of
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._two_hops import ordered_sum
 from shoal.utils import registry
@@ -61,14 +61,14 @@ class Options(registry.Options):
 
 
 @dataclass(slots=True)
-class _Pool:
+class _FusionBuffer:
     """Collects the parts of one fused all-reduce, and then holds their sums."""
 
     parts: dict[Key, Tensor] = field(default_factory=dict)
     summed: asyncio.Event = field(default_factory=asyncio.Event)
 
 
-class GradientFlow(Base):
+class GradientFlow(BaseMixing):
     """Sums are in peer order, so a dense step is bit-identical for any `theta` and bucket size. Only buckets with the
     same owners are fused, or have their chunks compared.
     """
@@ -77,13 +77,13 @@ class GradientFlow(Base):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.options = options = chosen(context, Options)
+        self.options = options = options_of(context, Options)
         self._chunks = {block.key: -(-block.numel // options.chunk) for block in self.blocks}
         self._group = {block.key: group for group in groups_of(self.blocks, options.theta) for block in group}
-        self._alike: dict[tuple[Peer, ...], list[Block]] = {}
+        self._by_owners: dict[tuple[Peer, ...], list[Block]] = {}
         for block in self.blocks:
-            self._alike.setdefault(block.owners.peers, []).append(block)
-        self._pools: dict[tuple[int, Key], _Pool] = {}
+            self._by_owners.setdefault(block.owners.peers, []).append(block)
+        self._buffers: dict[tuple[int, Key], _FusionBuffer] = {}
         self._choices: dict[tuple[Peer, ...], Task[Chosen]] = {}
         self._unsent: dict[Key, Tensor] = {}
 
@@ -91,7 +91,7 @@ class GradientFlow(Base):
         sparse = self.options.keep < 1 and t >= self.options.dense
         self._choices = {
             peers: self.world.spawn(self._choose(blocks, t), "choose")
-            for peers, blocks in self._alike.items()
+            for peers, blocks in self._by_owners.items()
             if sparse and len(peers) > 1
         }
         return t
@@ -100,8 +100,10 @@ class GradientFlow(Base):
         choice = self._choices.get(block.owners.peers)
         chosen = None if choice is None else (await choice)[block.key]
         size = self._numel(block, chosen)
-        nothing = torch.empty(size, dtype=block.g.dtype, device="meta")  # in timing mode
-        part = await self.compute("flow", partial(self._pack, block, chosen), 3.0 * block.wire_nbytes, timing=nothing)
+        placeholder = torch.empty(size, dtype=block.g.dtype, device="meta")  # in timing mode
+        part = await self.compute(
+            "flow", partial(self._pack, block, chosen), 3.0 * block.wire_nbytes, timing=placeholder
+        )
         part = await self._sum(block, part, t)
         await self.compute("flow", partial(self._unpack, block, chosen, part), 2.0 * block.wire_nbytes)
         scale = await self.gate.scale(block, t)
@@ -119,30 +121,30 @@ class GradientFlow(Base):
         """
         group = self._group[block.key]
         where = (t, group[0].key)
-        pool = self._pools.setdefault(where, _Pool())
-        pool.parts[block.key] = part
-        if len(pool.parts) < len(group):
-            await pool.summed.wait()
-            return pool.parts[block.key]
-        del self._pools[where]
-        parts = [pool.parts[each.key] for each in group]
+        buffer = self._buffers.setdefault(where, _FusionBuffer())
+        buffer.parts[block.key] = part
+        if len(buffer.parts) < len(group):
+            await buffer.summed.wait()
+            return buffer.parts[block.key]
+        del self._buffers[where]
+        parts = [buffer.parts[each.key] for each in group]
         sizes = [each.numel() for each in parts]
-        nothing = torch.empty(sum(sizes), dtype=part.dtype, device="meta")
+        placeholder = torch.empty(sum(sizes), dtype=part.dtype, device="meta")
         touched = 2.0 * sum(sizes) * part.element_size()
-        fused = await self.compute("fuse", partial(torch.cat, parts), touched, timing=nothing)
+        fused = await self.compute("fuse", partial(torch.cat, parts), touched, timing=placeholder)
         await ordered_sum(self.world, fused, block.owners.peers, Tag("reduce", t, group[0].key))
-        pool.parts = {each.key: piece for each, piece in zip(group, fused.split(sizes), strict=True)}
-        pool.summed.set()
-        return pool.parts[block.key]
+        buffer.parts = {each.key: piece for each, piece in zip(group, fused.split(sizes), strict=True)}
+        buffer.summed.set()
+        return buffer.parts[block.key]
 
     # ---------------------------------------------------------------- coarse-grained sparse communication
 
     async def _choose(self, blocks: Sequence[Block], t: int) -> Chosen:
         """The chunks whose histories are largest, summed over workers; the same on all of them."""
         total = sum(self._chunks[block.key] for block in blocks)
-        nothing = torch.empty(total, dtype=torch.float32, device="meta")
+        placeholder = torch.empty(total, dtype=torch.float32, device="meta")
         touched = sum(block.nbytes for block in blocks)
-        norms = await self.compute("norms", partial(self._norms, blocks), touched, timing=nothing)
+        norms = await self.compute("norms", partial(self._norms, blocks), touched, timing=placeholder)
         await ordered_sum(self.world, norms, blocks[0].owners.peers, Tag("norms", t, blocks[0].key))
         in_turn = self._largest(blocks, torch.zeros(total), t)
         return await self.compute("choose", partial(self._largest, blocks, norms, t), 0.0, timing=in_turn)
@@ -160,10 +162,12 @@ class GradientFlow(Base):
 
     def _largest(self, blocks: Sequence[Block], norms: Tensor, t: int) -> Chosen:
         """Select the chunks with the largest `norms`; ties rotate from step to step."""
-        total, sizes = len(norms), norms.tolist()
+        total = len(norms)
+        sizes = norms.tolist()
         count = max(1, round(self.options.keep * total))
         order = sorted(range(total), key=lambda c: (-sizes[c], (c - t * count) % total))
-        best, first = set(order[:count]), 0
+        best = set(order[:count])
+        first = 0
         chosen: dict[Key, Sequence[int]] = {}
         for block in blocks:
             number = self._chunks[block.key]

@@ -29,11 +29,11 @@ from torch import Tensor
 from shoal.compress import parse
 from shoal.core.state import Block
 from shoal.core.world import Message, Owners, Payload, Peer, Tag, chunks, dense
-from shoal.mixing._base import chosen
-from shoal.mixing._encoding import CodecName, Coded, FeedbackOptions
+from shoal.mixing._base import options_of
+from shoal.mixing._encoding import BucketCodec, CodecName, FeedbackOptions
 from shoal.mixing._protocol import Context
 from shoal.mixing._residuals import Residuals, step_number
-from shoal.mixing._two_hops import WORKER, PendingSends, two_hops
+from shoal.mixing._two_hops import WORKER_RESIDUAL, PendingSends, two_hops
 from shoal.mixing.all_reduce import AllReduce
 from shoal.utils.finite import finite
 from shoal.utils.gpu import norm_in_float64
@@ -47,7 +47,7 @@ class Options(FeedbackOptions):
 
 
 @dataclass(frozen=True, slots=True)
-class Shards:
+class ShardLayout:
     """How a bucket is divided. `cuts` are the shards of the gradient; the weights follow the last one, up to `end`."""
 
     islands: Sequence[Sequence[Peer]]
@@ -55,7 +55,7 @@ class Shards:
     end: int
 
     @classmethod
-    def of(cls, owners: Owners, numel: int, end: int) -> Shards:
+    def of(cls, owners: Owners, numel: int, end: int) -> ShardLayout:
         several = len(set(owners.island.values())) > 1
         islands: dict[int | Peer, list[Peer]] = {}
         for peer in owners.peers:
@@ -71,7 +71,8 @@ class Shards:
 
     def held_by(self, peer: Peer) -> list[int]:
         """One or more adjacent shards."""
-        island, count = self.island_of(peer), len(self.cuts)
+        island = self.island_of(peer)
+        count = len(self.cuts)
         return [shard for shard in range(count) if island[shard * len(island) // count] == peer]
 
     def tail(self, shard: int) -> slice:
@@ -92,15 +93,17 @@ class HiTopKComm(AllReduce):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._coded = Coded(self.world, parse(chosen(context, Options).codec))
+        self._coded = BucketCodec(self.world, parse(options_of(context, Options).codec))
         self._residuals = Residuals(self.world, step_number)
 
     async def reduce(self, block: Block, wire: Tensor, t: int) -> float | None:
         if len(block.owners.peers) == 1:
             return None
-        shards, me = Shards.of(block.owners, block.numel, len(wire)), self.world.me
-        island, pending = shards.island_of(me), PendingSends()
-        if WORKER in block.mixing_state or not self._coded.codec.lossless:
+        shards = ShardLayout.of(block.owners, block.numel, len(wire))
+        me = self.world.me
+        island = shards.island_of(me)
+        pending = PendingSends()
+        if WORKER_RESIDUAL in block.mixing_state or not self._coded.codec.lossless:
             await self.compute("reduce", partial(self._add_residual, block, wire, t), 3.0 * block.wire_nbytes)
         parts = [dense(wire[shards.span(peer)]) for peer in island]
         between = partial(self._between_islands, block, shards, t)
@@ -113,19 +116,21 @@ class HiTopKComm(AllReduce):
     def _add_residual(self, block: Block, wire: Tensor, t: int) -> None:
         """Added before the island's sum, a residual finds its shard's holder even after a membership change."""
         self._residuals.begin(block, t)
-        wire[: block.numel].add_(self._residuals.of(block, WORKER))
+        wire[: block.numel].add_(self._residuals.of(block, WORKER_RESIDUAL))
 
-    async def _between_islands(self, block: Block, shards: Shards, t: int, parts: Sequence[Message]) -> Payload:
+    async def _between_islands(self, block: Block, shards: ShardLayout, t: int, parts: Sequence[Message]) -> Payload:
         """The global sums of this device's shards, and their squared norms, from its island's contributions."""
         me = self.world.me
-        held, own = shards.held_by(me), block.wire[shards.span(me)]
+        held = shards.held_by(me)
+        own = block.wire[shards.span(me)]
         nbytes = own.numel() * own.element_size()
         sizes = [self._size(block, shards, shard) for shard in held]
         encode = partial(self._encode, block, shards, t, parts)
         bodies = await self.compute("reduce", encode, (len(parts) + 5) * nbytes, timing=sizes)
 
         async def exchange(shard: int, body: Payload) -> list[Message]:
-            tag, holders = Tag("reduce", t, (*block.key, shard, "between")), shards.holders(shard)
+            tag = Tag("reduce", t, (*block.key, shard, "between"))
+            holders = shards.holders(shard)
             arrived, sends = await self.swap_direct(tag, [peer for peer in holders if peer != me], holders, body)
             for send in sends:
                 await send
@@ -136,33 +141,37 @@ class HiTopKComm(AllReduce):
         size = dense(own, torch.empty(len(held), dtype=torch.float64, device="meta"))
         return await self.compute("reduce", decode, (len(shards.islands) + 2) * nbytes, timing=size)
 
-    def _codec(self, shards: Shards) -> Coded:
+    def _codec(self, shards: ShardLayout) -> BucketCodec:
         """The replicas of a pipeline stage may all be in one island; nothing is compressed then."""
-        return self._coded if len(shards.islands) > 1 else Coded(self.world, parse("none"))
+        return self._coded if len(shards.islands) > 1 else BucketCodec(self.world, parse("none"))
 
-    def _size(self, block: Block, shards: Shards, shard: int) -> Payload:
+    def _size(self, block: Block, shards: ShardLayout, shard: int) -> Payload:
         size = self._codec(shards).size(len(block.g[shards.cuts[shard]]), block.g.dtype)
         return replace(size, nbytes=size.nbytes + dense(block.wire[shards.tail(shard)]).nbytes)
 
-    def _encode(self, block: Block, shards: Shards, t: int, parts: Sequence[Message]) -> list[Payload]:
+    def _encode(self, block: Block, shards: ShardLayout, t: int, parts: Sequence[Message]) -> list[Payload]:
         """Sum the island's contributions, compress each shard, and keep what the packets lack."""
-        total, span = torch.zeros_like(block.wire), shards.span(self.world.me)
+        total = torch.zeros_like(block.wire)
+        span = shards.span(self.world.me)
         for part in parts:
             total[span].add_(part.one(total[span], finite=False))
         coded = self._codec(shards)
-        bodies, missing = [], torch.zeros_like(block.g)
+        bodies = []
+        missing = torch.zeros_like(block.g)
         for shard in shards.held_by(self.world.me):
-            cut, tail = shards.cuts[shard], total[shards.tail(shard)]
+            cut = shards.cuts[shard]
+            tail = total[shards.tail(shard)]
             body = coded.pack_any(block, total[cut], t, shard)
             if not coded.codec.lossless:
                 torch.sub(total[cut], coded.unpack(body, total[cut]), out=missing[cut])
             bodies.append(Payload((*body.tensors, tail), body.nbytes + dense(tail).nbytes, body.codec))
-        if WORKER in block.mixing_state and finite(total[span]):
-            self._residuals.keep(block, WORKER, block.layout.clear_padding(missing))
+        if WORKER_RESIDUAL in block.mixing_state and finite(total[span]):
+            self._residuals.keep(block, WORKER_RESIDUAL, block.layout.clear_padding(missing))
         return bodies
 
-    def _decode(self, block: Block, shards: Shards, messages: Sequence[Sequence[Message]]) -> Payload:
-        total, held = torch.zeros_like(block.wire), shards.held_by(self.world.me)
+    def _decode(self, block: Block, shards: ShardLayout, messages: Sequence[Sequence[Message]]) -> Payload:
+        total = torch.zeros_like(block.wire)
+        held = shards.held_by(self.world.me)
         coded = self._codec(shards)
         for shard, of_islands in zip(held, messages, strict=True):
             tail = total[shards.tail(shard)]
@@ -175,7 +184,7 @@ class HiTopKComm(AllReduce):
         return dense(total[shards.span(self.world.me)], norms.square())
 
 
-def _write(block: Block, wire: Tensor, shards: Shards, sums: Sequence[Message]) -> float:
+def _write(block: Block, wire: Tensor, shards: ShardLayout, sums: Sequence[Message]) -> float:
     """Write the island's shards into `wire`; return its `Block.square_norm`, added up from theirs."""
     squares: list[float] = []
     for message in sums:
@@ -191,7 +200,8 @@ def _write(block: Block, wire: Tensor, shards: Shards, sums: Sequence[Message]) 
 def _split_last(message: Message) -> tuple[Message, Message]:
     """`message` without its last tensor, and with only that."""
     body = message.body
-    first, last = replace(body, tensors=body.tensors[:-1]), dense(*body.tensors[-1:])
+    first = replace(body, tensors=body.tensors[:-1])
+    last = dense(*body.tensors[-1:])
     return replace(message, body=first), replace(message, body=last)
 
 

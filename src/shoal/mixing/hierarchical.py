@@ -23,7 +23,7 @@ from pydantic import BaseModel, Field, ValidationError, field_validator, model_v
 from shoal.core.state import Block
 from shoal.core.world import Owners, Tag
 from shoal.errors import UserError
-from shoal.mixing._base import Base, chosen
+from shoal.mixing._base import BaseMixing, options_of
 from shoal.mixing._islands import IslandBlock, Islands
 from shoal.mixing._protocol import Context, Mixing, Traits
 from shoal.mixing.fit import Setting, traits_of, unfit
@@ -70,14 +70,14 @@ class Options(registry.Options):
         return registry.options("mixing", self.between) or registry.NoOptions()
 
 
-class Hierarchical(Base):
+class Hierarchical(BaseMixing):
     """Sums gradients within the island, then delegates to the `between` algorithm, which runs in `Islands`."""
 
     traits = Traits(topology=True, islands=True)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        options = chosen(context, Options)
+        options = options_of(context, Options)
         owners = context.blocks[0].owners if context.blocks else Owners(0, context.world.peers)
         islands = Islands(context.world, owners)
         self._team = islands.team.members
@@ -93,7 +93,8 @@ class Hierarchical(Base):
 
     async def update(self, block: Block, t: int) -> None:
         if len(self._team) > 1:
-            tag, nbytes = Tag("reduce", t, block.key), block.wire_nbytes
+            tag = Tag("reduce", t, block.key)
+            nbytes = block.wire_nbytes
             await self.world.collective("sum", block.wire, self._team, tag, nbytes=nbytes, order=self._order)
         await self._between.update(self._seen[block.key], t)
 

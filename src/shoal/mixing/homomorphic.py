@@ -25,10 +25,10 @@ from torch.nn import functional as F
 
 from shoal.core.state import Block
 from shoal.core.world import Tag
-from shoal.mixing._base import chosen
+from shoal.mixing._base import options_of
 from shoal.mixing._protocol import Context
 from shoal.mixing._residuals import Residuals, step_number
-from shoal.mixing._two_hops import WORKER, ordered_sum
+from shoal.mixing._two_hops import WORKER_RESIDUAL, ordered_sum
 from shoal.mixing.all_reduce import AllReduce
 from shoal.utils import registry
 from shoal.utils.finite import finite
@@ -90,19 +90,22 @@ class Homomorphic(AllReduce):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._options = chosen(context, Options)
+        self._options = options_of(context, Options)
         self._residuals = Residuals(self.world, step_number)
 
     async def reduce(self, block: Block, wire: Tensor, t: int) -> None:
         peers = sorted(block.owners.peers)
         if len(peers) == 1:
             return
-        code, nbytes = SharedScale.for_sum_of(len(peers), self._options), block.wire_nbytes
-        gradient, tail, count = wire[: block.numel], wire[block.numel :], -(-block.numel // code.block)
+        code = SharedScale.for_sum_of(len(peers), self._options)
+        nbytes = block.wire_nbytes
+        gradient = wire[: block.numel]
+        tail = wire[block.numel :]
+        count = -(-block.numel // code.block)
 
         def measure() -> Tensor:
             self._residuals.begin(block, t)
-            return torch.cat([code.magnitudes(gradient.add_(self._residuals.of(block, WORKER))), tail])
+            return torch.cat([code.magnitudes(gradient.add_(self._residuals.of(block, WORKER_RESIDUAL))), tail])
 
         like = torch.empty(count + len(tail), dtype=wire.dtype, device="meta")
         shared = await self.compute("reduce", measure, 4.0 * nbytes, timing=like)
@@ -122,7 +125,7 @@ class Homomorphic(AllReduce):
         """The codes of `gradient`. Their error is kept, unless some worker's gradient is not finite."""
         codes = code.encode(gradient, scales)
         if finite(scales):
-            self._residuals.keep(block, WORKER, gradient - code.decode(codes, scales))
+            self._residuals.keep(block, WORKER_RESIDUAL, gradient - code.decode(codes, scales))
         return codes
 
 

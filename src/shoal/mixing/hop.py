@@ -36,14 +36,17 @@ from torch import Tensor
 from shoal.core.state import Block
 from shoal.core.world import Message, Peer, Tag, Task, dense, patiently
 from shoal.errors import BadMessage, UserError
-from shoal.mixing._averaging import Averaging, Row
-from shoal.mixing._base import chosen
+from shoal.mixing._averaging import Averaging, MixingRow
+from shoal.mixing._base import options_of
 from shoal.mixing._protocol import Context, Traits
 from shoal.utils import registry
 from shoal.utils.units import WrongValueError
 
-UPDATE, TOKEN, GOODBYE = "hop-update", "hop-token", "hop-goodbye"
-EXTRA, JUMP = "hop-extra", "hop-jump"
+UPDATE = "hop-update"
+TOKEN = "hop-token"
+GOODBYE = "hop-goodbye"
+EXTRA = "hop-extra"
+JUMP = "hop-jump"
 """Logged decisions: the number of updates taken beyond those required, and of steps skipped."""
 Weights = Mapping[Peer, float]
 Updates = Mapping[Peer, Message]
@@ -108,14 +111,16 @@ class UpdateQueue:
 
     def __init__(self, sources: Iterable[Peer], *, backup: int, staleness: int) -> None:
         self._kept: dict[Peer, dict[int, Message]] = {peer: {} for peer in sorted(sources)}
-        self._needed, self._staleness = len(self._kept) - backup, staleness
+        self._needed = len(self._kept) - backup
+        self._staleness = staleness
         self._oldest = 0  # the oldest step that is still usable
 
     def __iter__(self) -> Iterator[Message]:
         return (message for kept in self._kept.values() for message in kept.values())
 
     def put(self, message: Message) -> None:
-        kept, step = self._kept.get(message.source), message.tag.step
+        kept = self._kept.get(message.source)
+        step = message.tag.step
         if kept is None or step < self._oldest:
             return
         if self._staleness:
@@ -160,16 +165,17 @@ class Hop(Averaging):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.options = options = chosen(context, Options)
+        self.options = options = options_of(context, Options)
         self._owners = self.blocks[0].owners
-        row, me = self.row(self._owners, 0), self.world.me
-        self._takes = [peer for peer in sorted(row.takes) if peer != me]
-        self._gives = sorted(row.gives)
-        self._neighbours = sorted({*self._takes, *self._gives})
-        if options.backup and options.backup >= len(self._takes):
-            problem = f"{me!r} would wait for none of its in-neighbours (it has {len(self._takes)})"
+        row = self.row(self._owners, 0)
+        me = self.world.me
+        self._in_neighbours = [peer for peer in sorted(row.takes) if peer != me]
+        self._out_neighbours = sorted(row.gives)
+        self._neighbours = sorted({*self._in_neighbours, *self._out_neighbours})
+        if options.backup and options.backup >= len(self._in_neighbours):
+            problem = f"{me!r} would wait for none of its in-neighbours (it has {len(self._in_neighbours)})"
             raise UserError(problem, key="mixing.backup", value=options.backup, hint="write less, or add neighbours")
-        self.queue = UpdateQueue(self._takes, backup=options.backup, staleness=options.staleness)
+        self.queue = UpdateQueue(self._in_neighbours, backup=options.backup, staleness=options.staleness)
         self._sends: list[Task[None]] = []
         self._reduced: Task[tuple[Weights, Updates]] | None = None  # this step's inputs, shared by all buckets
         self._resume_at = -1  # the step that ends the current skip, or the last step that was not skipped
@@ -191,7 +197,7 @@ class Hop(Averaging):
         if t < self._resume_at:
             return None
         body = dense(*(block.x for block in self.blocks))
-        for peer in self._gives:
+        for peer in self._out_neighbours:
             self._sends.append(self.world.spawn(self.world.send(peer, Tag(UPDATE, t), body), UPDATE))
         return t
 
@@ -239,21 +245,21 @@ class Hop(Averaging):
         A token names the step that its sender has `begun`. At the `first` step each queue holds `max_gap` tokens.
         """
         if begun >= first:
-            for peer in self._gives:
+            for peer in self._out_neighbours:
                 await self.world.recv(Tag(TOKEN, begun), source=peer)
-        for peer in self._takes:
+        for peer in self._in_neighbours:
             self._sends.append(self.world.spawn(self.world.send(peer, Tag(TOKEN, t), dense(torch.zeros(1))), TOKEN))
 
     def _behind(self, t: int) -> int:
         """The lead of the slowest out-neighbour over step t, according to its tokens."""
-        begun = dict.fromkeys(self._gives, t)
+        begun = dict.fromkeys(self._out_neighbours, t)
         for token in self.world.inbox(TOKEN):
             begun[token.source] = max(begun.get(token.source, t), token.tag.step)
         return min(begun.values(), default=t) - t
 
     # ----------------------------------------------------------------------------------------------- updates
 
-    async def _reduce(self, row: Row, t: int) -> tuple[Weights, Updates]:
+    async def _reduce(self, row: MixingRow, t: int) -> tuple[Weights, Updates]:
         """Wait for the updates that step t needs; return their weights and the updates."""
         while not self.queue.ready(t):
             self.queue.put(await self.world.recv_any(UPDATE))
@@ -267,9 +273,9 @@ class Hop(Averaging):
         for _ in range(self.world.decide(EXTRA, len(self.world.inbox(UPDATE)))):
             self.queue.put(await self.world.recv_any(UPDATE))
 
-    def _weights(self, row: Row, updates: Updates, t: int) -> Weights:
+    def _weights(self, row: MixingRow, updates: Updates, t: int) -> Weights:
         """This worker's row of W, scaled by each update's freshness and renormalised if any is stale or missing."""
-        if len(updates) == len(self._takes) and all(m.tag.step == t for m in updates.values()):
+        if len(updates) == len(self._in_neighbours) and all(m.tag.step == t for m in updates.values()):
             return row.takes
         full = self.options.staleness + 1.0
         fresh = {peer: (m.tag.step - t + full) / full for peer, m in updates.items()}
@@ -290,7 +296,8 @@ class Hop(Averaging):
         return await self.compute("mix", mix, (len(updates) + 2) * block.nbytes, timing=block.x)
 
     def _sum(self, block: Block, t: int, weights: Weights, updates: Updates) -> Tensor:
-        n, parts = self.blocks.index(block), {}
+        n = self.blocks.index(block)
+        parts = {}
         for peer, message in updates.items():
             found = message.body.tensors
             if len(found) != len(self.blocks):

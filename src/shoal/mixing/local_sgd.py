@@ -31,7 +31,7 @@ from torch import Tensor
 from shoal.core.state import Block
 from shoal.core.world import Peer, Tag
 from shoal.mixing._averaging import Averaging
-from shoal.mixing._base import chosen
+from shoal.mixing._base import options_of
 from shoal.mixing._encoding import FeedbackOptions
 from shoal.mixing._guard import GuardOptions
 from shoal.mixing._protocol import Context, Traits
@@ -70,8 +70,9 @@ class LocalSGD(Averaging):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        options = chosen(context, Options)
-        self.period, self.reset = options.period, options.state == "reset"
+        options = options_of(context, Options)
+        self.period = options.period
+        self.reset = options.state == "reset"
         self._opened = False
         self._coded = self.coded_sum(options.codec)
 

@@ -6,14 +6,14 @@ The mean of such models is meaningless, so `shoal export` asks which worker's mo
 from __future__ import annotations
 
 from shoal.core.state import Block
-from shoal.mixing._base import Base
+from shoal.mixing._base import BaseMixing
 from shoal.mixing._protocol import Traits
 from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 
 
-class Alone(Base):
+class Alone(BaseMixing):
     traits = Traits(lends=True, hides=True, agrees=False, reforms=True)
 
     async def update(self, block: Block, t: int) -> None:

@@ -23,7 +23,7 @@ from torch import Tensor
 from shoal.core.state import Block
 from shoal.core.world import Peer
 from shoal.mixing._averaging import Averaging
-from shoal.mixing._base import chosen
+from shoal.mixing._base import options_of
 from shoal.mixing._protocol import Context, Traits
 from shoal.utils import registry
 
@@ -46,7 +46,7 @@ class OLDSGD(Averaging):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.period = chosen(context, Options).period
+        self.period = options_of(context, Options).period
 
     async def begin(self, t: int) -> int:
         for block in self.blocks:

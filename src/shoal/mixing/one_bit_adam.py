@@ -24,12 +24,12 @@ from pydantic import Field
 from torch import Tensor
 
 from shoal.core.state import Block
-from shoal.mixing._adam import AdamOptions, BuiltInAdam, M
-from shoal.mixing._base import chosen
+from shoal.mixing._adam import BuiltInAdam, BuiltInAdamOptions, M
+from shoal.mixing._base import options_of
 from shoal.mixing._protocol import Context, Traits
 
 
-class Options(AdamOptions):
+class Options(BuiltInAdamOptions):
     freeze: int = Field(
         default=100,
         ge=1,
@@ -44,7 +44,7 @@ class OneBitAdam(BuiltInAdam):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.freeze = chosen(context, Options).freeze
+        self.freeze = options_of(context, Options).freeze
 
     async def update(self, block: Block, t: int) -> None:
         if t < self.freeze:

@@ -26,15 +26,17 @@ from shoal.core.decisions import decide_at_leader
 from shoal.core.state import Block
 from shoal.core.world import Peer, Tag
 from shoal.errors import UserError
-from shoal.mixing._base import chosen
+from shoal.mixing._base import options_of
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing.local_sgd import LocalSGD
 from shoal.utils import registry
 
-START, MINE, MEAN = "oscars.start", "oscars.steps", "oscars.mean"
+START = "oscars.start"
+OWN_STEPS = "oscars.steps"
+MEAN = "oscars.mean"
 STEPS = "oscars-steps"
 """A logged decision, one per worker in peer order: its number of steps in the next round."""
-NEARLY = 0.1
+FIT_TOLERANCE = 0.1
 """Tolerance for timing noise: a step is taken if at most this fraction of it would not fit."""
 
 
@@ -62,38 +64,45 @@ class Oscars(LocalSGD):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        options = chosen(context, Options)
-        self.period, self.reset, self._speeds = options.period, False, options.speeds
-        self._mine, self._mean = self.period, float(self.period)
-        self._seconds, self._worked, self._began = 0.0, 0, 0.0
-        self._opened, self._peers = False, self.world.peers
+        options = options_of(context, Options)
+        self.period = options.period
+        self.reset = False
+        self._speeds = options.speeds
+        self._own_steps = self.period
+        self._mean = float(self.period)
+        self._seconds = 0.0
+        self._worked = 0
+        self._began = 0.0
+        self._opened = False
+        self._peers = self.world.peers
 
     async def begin(self, t: int) -> int | None:
         if not self._opened:
             await self._open()
         self._began = self.world.now()
-        return t if t % self.period < self._mine else None
+        return t if t % self.period < self._own_steps else None
 
     async def _open(self) -> None:
         """Set up the first round, or restore the one that a checkpoint interrupted."""
         self._opened = True
         for block in self.blocks:
-            if MINE in block.mixing_state:
-                self._mine = int(block.mixing_state[MINE])
+            if OWN_STEPS in block.mixing_state:
+                self._own_steps = int(block.mixing_state[OWN_STEPS])
                 self._mean = float(block.mixing_state[MEAN])
-        if self._speeds is not None and not any(MINE in block.mixing_state for block in self.blocks):
-            self._adopt(steps_of(self._given(), self.period))
+        if self._speeds is not None and not any(OWN_STEPS in block.mixing_state for block in self.blocks):
+            self._adopt(steps_of(self._given_step_s(), self.period))
         for block in self.blocks:
-            note = partial(self._note, block, fresh=START not in block.mixing_state)
+            note = partial(self._store_round, block, fresh=START not in block.mixing_state)
             await self.compute("copy", note, 2.0 * block.nbytes)
 
-    def _given(self) -> dict[Peer, float]:
+    def _given_step_s(self) -> dict[Peer, float]:
         """Seconds per step, from the speeds in the job.
 
         Raises:
             UserError: one is missing, unknown or not positive.
         """
-        peers, speeds = self._peers, self._speeds or {}
+        peers = self._peers
+        speeds = self._speeds or {}
         unknown = speeds.keys() - peers if self.world.members.epoch == 0 else ()  # later some may have left
         if unknown or not all(speeds.get(peer, 0.0) > 0 for peer in peers):
             raise UserError(
@@ -108,7 +117,7 @@ class Oscars(LocalSGD):
         await self.step(block, scale=await self.gate.scale(block, t))
 
     async def end(self, t: int) -> None:
-        if t % self.period < self._mine:
+        if t % self.period < self._own_steps:
             self._seconds += self.world.now() - self._began
             self._worked += 1
         if (t + 1) % self.period:
@@ -116,12 +125,13 @@ class Oscars(LocalSGD):
         for average in [self.world.spawn(self._agree(block, t), "mix") for block in self.blocks]:
             await average
         if self._speeds is not None:
-            self._adopt(steps_of(self._given(), self.period))
+            self._adopt(steps_of(self._given_step_s(), self.period))
         elif len(self._peers) > 1:
             self._adopt(await self._assign_steps(t))
-        self._seconds, self._worked = 0.0, 0
+        self._seconds = 0.0
+        self._worked = 0
         for block in self.blocks:
-            await self.compute("copy", partial(self._note, block, fresh=True), 2.0 * block.nbytes)
+            await self.compute("copy", partial(self._store_round, block, fresh=True), 2.0 * block.nbytes)
 
     async def _agree(self, block: Block, t: int) -> None:
         if self._mean == self.period:  # all took the same number of steps
@@ -132,22 +142,24 @@ class Oscars(LocalSGD):
         await self.compute("place", partial(_apply_mean, block, mean), 3.0 * block.nbytes)
 
     def _delta(self, block: Block) -> Tensor:
-        return (block.x - block.mixing_state[START]).mul_(self._mean / self._mine)
+        return (block.x - block.mixing_state[START]).mul_(self._mean / self._own_steps)
 
-    def _note(self, block: Block, fresh: bool) -> None:
+    def _store_round(self, block: Block, fresh: bool) -> None:
         state = block.mixing_state
         if fresh:
             state[START] = block.x.clone()
-        state[MINE] = torch.tensor(float(self._mine), dtype=torch.float64)
+        state[OWN_STEPS] = torch.tensor(float(self._own_steps), dtype=torch.float64)
         state[MEAN] = torch.tensor(self._mean, dtype=torch.float64)
 
     def _adopt(self, steps: Mapping[Peer, int]) -> None:
-        self._mine, self._mean = steps[self.world.me], sum(steps.values()) / len(steps)
+        self._own_steps = steps[self.world.me]
+        self._mean = sum(steps.values()) / len(steps)
         self.world.event("local-steps", steps=dict(steps))
 
     async def _assign_steps(self, t: int) -> dict[Peer, int]:
         """Each worker's steps in the next round, decided from the measured step times."""
-        world, peers = self.world, self._peers
+        world = self.world
+        peers = self._peers
         mine = self._seconds / self._worked if self._worked else 0.0  # unknown after resuming into skipped steps
 
         def decide(seconds: Sequence[Tensor]) -> Tensor:
@@ -166,7 +178,7 @@ def steps_of(seconds: Mapping[Peer, float], period: int) -> dict[Peer, int]:
     fastest = min(seconds.values())
     if fastest <= 0.0:
         return dict.fromkeys(sorted(seconds), period)
-    return {peer: max(1, int(period * fastest / seconds[peer] + NEARLY)) for peer in sorted(seconds)}
+    return {peer: max(1, int(period * fastest / seconds[peer] + FIT_TOLERANCE)) for peer in sorted(seconds)}
 
 
 def _apply_mean(block: Block, mean: Tensor) -> None:

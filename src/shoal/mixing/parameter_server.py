@@ -30,11 +30,14 @@ from torch import Tensor
 from shoal.core.state import Block
 from shoal.core.world import Message, Payload, Peer, Tag, Work, dense
 from shoal.errors import BadMessage, UserError
-from shoal.mixing._base import Base, chosen
+from shoal.mixing._base import BaseMixing, options_of
 from shoal.mixing._protocol import Context, Traits
 from shoal.utils import registry
 
-PUSH, PULL, COPY, GO = "push", "pull", "copy", "settled"
+PUSH = "push"
+PULL = "pull"
+COPY = "copy"
+GO = "settled"
 LR = torch.zeros((), dtype=torch.float64)
 """Template of the learning rate that is sent with a push."""
 
@@ -54,7 +57,7 @@ class Options(registry.Options):
     )
 
 
-class ParameterServer(Base):
+class ParameterServer(BaseMixing):
     """A server handles one round of pushes in `begin` and skips the step itself.
 
     A round is as many pushes per bucket as there are workers, from whichever steps, so servers and workers end after
@@ -66,14 +69,15 @@ class ParameterServer(Base):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        options = chosen(context, Options)
+        options = options_of(context, Options)
         peers = self.world.peers
         if len(peers) <= options.servers:
             problem = f"all {len(peers)} peers would be servers, leaving no worker"
             raise UserError(problem, key="mixing.servers", value=options.servers, hint="write fewer")
-        self._servers, self.workers = peers[: options.servers], peers[options.servers :]
+        self._servers = peers[: options.servers]
+        self.workers = peers[options.servers :]
         self.others = [server for server in self._servers if server != self.world.me]
-        self.slack = None if options.staleness == "unbounded" else options.staleness
+        self.staleness_limit = None if options.staleness == "unbounded" else options.staleness
         """How far ahead of the slowest a worker may be; None: without bound."""
         self.traits = traits(options)
         self._server_of = {b.key: self._servers[k % len(self._servers)] for k, b in enumerate(self.blocks)}
@@ -99,7 +103,8 @@ class ParameterServer(Base):
 
     async def update(self, block: Block, t: int) -> None:
         scale = await self.gate.scale(block, t)
-        server, work = self._server_of[block.key], Work("push", touched_bytes=float(block.wire_nbytes), lane="update")
+        server = self._server_of[block.key]
+        work = Work("push", touched_bytes=float(block.wire_nbytes), lane="update")
         body = await self.world.run(partial(_push, block, scale), work, timing=dense(block.wire, LR))
         await self.world.send(server, push_tag(block, t), body)
         await self._take(block, await self.world.recv(Tag(PULL, t, block.key), source=server))
@@ -109,9 +114,10 @@ class ParameterServer(Base):
 
     async def settle(self) -> None:
         """In SSP and ASP, where workers are at different steps, wait until the servers have applied all pushes."""
-        if self.slack == 0:
+        if self.staleness_limit == 0:
             return
-        tag, self._settled = Tag(GO, self._settled), self._settled + 1
+        tag = Tag(GO, self._settled)
+        self._settled = self._settled + 1
         if self.world.me in self._servers:
             for worker in self.workers:
                 await self.world.send(worker, tag, dense(torch.zeros(1)))
@@ -124,16 +130,19 @@ class _BucketServer:
     """Serves one bucket on a parameter server."""
 
     def __init__(self, owner: ParameterServer, block: Block) -> None:
-        self._owner, self._world, self._block = owner, owner.world, block
+        self._owner = owner
+        self._world = owner.world
+        self._block = block
         self._done: dict[Peer, int] = {}  # steps that each worker has pushed
         self._held: dict[Peer, int] = {}  # waiting worker → the step of its unanswered push
 
     async def round(self, t: int) -> None:
         """Apply as many pushes as there are workers, and answer the workers that may continue."""
-        owner, block = self._owner, self._block
+        owner = self._owner
+        block = self._block
         if not self._done:
             self._done = dict.fromkeys(owner.workers, t)
-        if owner.slack == 0:
+        if owner.staleness_limit == 0:
             await self._synchronous_step(t)
         else:
             for _ in owner.workers:
@@ -142,7 +151,8 @@ class _BucketServer:
             await self._world.send(server, Tag(COPY, t, block.key), dense(block.x))
 
     async def _synchronous_step(self, t: int) -> None:
-        block, workers = self._block, self._owner.workers
+        block = self._block
+        workers = self._owner.workers
         tag = push_tag(block, t)
         messages = [await self._world.recv(tag, source=worker) for worker in workers]
         await self._step(messages, 1.0)
@@ -159,12 +169,13 @@ class _BucketServer:
         await self._answer([worker for worker in sorted(self._held) if self._may_continue(worker)])
 
     def _may_continue(self, worker: Peer) -> bool:
-        slack = self._owner.slack
-        return slack is None or self._done[worker] <= min(self._done.values()) + slack
+        staleness_limit = self._owner.staleness_limit
+        return staleness_limit is None or self._done[worker] <= min(self._done.values()) + staleness_limit
 
     async def _answer(self, workers: Sequence[Peer]) -> None:
         """Send the parameters to `workers`; the bucket must not be written until this returns."""
-        key, body = self._block.key, dense(self._block.x)
+        key = self._block.key
+        body = dense(self._block.x)
         sends = [self._world.send(worker, Tag(PULL, self._held.pop(worker), key), body) for worker in workers]
         for task in [self._world.spawn(send, "pull") for send in sends]:
             await task

@@ -50,7 +50,7 @@ class PipeSGD(AllReduce):
         mine = await self.compute(
             "turn", lambda: self._swap_gradient(block), 4.0 * block.wire_nbytes, timing=block.wire
         )
-        self._flight[block.key] = self.world.spawn(self._agree(block, mine, t), "reduce")
+        self._flight[block.key] = self.world.spawn(self._reduce_and_store(block, mine, t), "reduce")
         await self.step(block, scale=await self.gate.scale(block, t))
 
     async def swap_straight(
@@ -60,19 +60,21 @@ class PipeSGD(AllReduce):
         warnings.warn("swap_straight is now called swap_direct", Replaced, stacklevel=2)
         return await self.swap_direct(tag, to, sources, body)
 
-    async def _agree(self, block: Block, wire: Tensor, t: int) -> None:
+    async def _reduce_and_store(self, block: Block, wire: Tensor, t: int) -> None:
         await self.reduce(block, wire, t)
-        await self.compute("mean", lambda: _keep(block, wire), 2.0 * block.wire_nbytes)
+        await self.compute("mean", lambda: _store_mean(block, wire), 2.0 * block.wire_nbytes)
 
     def _swap_gradient(self, block: Block) -> Tensor:
         """Return a copy of the local `wire`, and put the previous mean gradient in its place."""
-        mine, mean = block.wire.clone(), block.mixing_state.get(MEAN)
-        sums = self._own_sums
-        block.own_sum, sums[block.key] = sums.get(block.key, torch.zeros_like(block.own_sum)), block.own_sum
+        mine = block.wire.clone()
+        mean = block.mixing_state.get(MEAN)
+        previous_sum = self._own_sums.get(block.key, torch.zeros_like(block.own_sum))
+        self._own_sums[block.key] = block.own_sum
+        block.own_sum = previous_sum
         if mean is None:
             block.wire.zero_()
             return mine
-        used = [not size or not bool(mean[at].isnan()) for at, size in _places(block)]
+        used = [not size or not bool(mean[at].isnan()) for at, size in _extents(block)]
         block.g.copy_(mean)
         if not all(used):
             block.g.masked_fill_(mean.isnan(), 0.0)
@@ -80,19 +82,19 @@ class PipeSGD(AllReduce):
         return mine
 
 
-def _keep(block: Block, wire: Tensor) -> None:
+def _store_mean(block: Block, wire: Tensor) -> None:
     """Store the mean of the sum `wire` under `MEAN`. A non-finite mean is stored as infinity, for the gate to skip."""
     weight, *uses = wire[block.numel :].tolist()
     mean = wire[: block.numel].mul_(1.0 / weight if weight else 0.0)
     if not finite(mean):
         mean.fill_(torch.inf)
-    for (at, size), use in zip(_places(block), uses, strict=True):
+    for (at, size), use in zip(_extents(block), uses, strict=True):
         if not use:
             mean[at : at + size] = torch.nan
     block.mixing_state[MEAN] = mean
 
 
-def _places(block: Block) -> list[tuple[int, int]]:
+def _extents(block: Block) -> list[tuple[int, int]]:
     return list(zip(block.layout.starts, block.layout.sizes, strict=True))
 
 

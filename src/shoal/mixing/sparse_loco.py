@@ -27,12 +27,12 @@ from shoal.compress import parse
 from shoal.core.state import Block
 from shoal.core.world import Message, Payload, Peer, Tag, Task
 from shoal.mixing import diloco
-from shoal.mixing._encoding import CodecName, Coded
+from shoal.mixing._encoding import BucketCodec, CodecName
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._residuals import Residuals, rounds_met
 from shoal.utils.units import WrongValueError
 
-MEMORY = "sparse-loco.memory"
+RESIDUAL = "sparse-loco.memory"
 
 
 class Options(diloco.Options):
@@ -82,7 +82,8 @@ class SparseLoCo(diloco.DiLoCo):
         super().__init__(context)
         assert isinstance(self.options, Options)
         self._residuals = Residuals(self.world, rounds_met)
-        self._over, self._codec = self.options.over, Coded(self.world, parse(self.options.codec))
+        self._over = self.options.over
+        self._codec = BucketCodec(self.world, parse(self.options.codec))
 
     def coded_sum(self, name: str) -> None:
         """Deltas are summed only on arrival, never in transit."""
@@ -94,13 +95,14 @@ class SparseLoCo(diloco.DiLoCo):
 
     def _pack(self, block: Block, t: int) -> Payload:
         """Encode this round's delta plus the decayed residual, and keep the new residual."""
-        options, state = self.options, block.mixing_state
+        options = self.options
+        state = block.mixing_state
         assert isinstance(options, Options)
         self._residuals.begin(block, t)
-        wanted = (self._residuals.of(block, MEMORY) * options.decay).add_(state[diloco.ANCHOR] - block.x)
+        wanted = (self._residuals.of(block, RESIDUAL) * options.decay).add_(state[diloco.ANCHOR] - block.x)
         body = self._codec.pack(block, wanted, t)
         left = wanted.sub_(self._codec.unpack(body, wanted))
-        block.layout.clear_padding(self._residuals.keep(block, MEMORY, left))
+        block.layout.clear_padding(self._residuals.keep(block, RESIDUAL, left))
         return body
 
     async def _gather(self, block: Block, tag: Tag, body: Payload) -> Tensor:
@@ -120,10 +122,11 @@ class SparseLoCo(diloco.DiLoCo):
             self._codec.unpack_from(messages[peer], like) if peer in messages else self._codec.unpack(body, like)
             for peer in peers
         )
-        return self._of(block, shares, len(peers))
+        return self._mean_of(block, shares, len(peers))
 
-    def _of(self, block: Block, shares: Iterable[Tensor], count: int) -> Tensor:
-        total, senders = torch.zeros_like(block.g), torch.zeros_like(block.g) if self._over == "senders" else None
+    def _mean_of(self, block: Block, shares: Iterable[Tensor], count: int) -> Tensor:
+        total = torch.zeros_like(block.g)
+        senders = torch.zeros_like(block.g) if self._over == "senders" else None
         for share in shares:
             total.add_(share)
             if senders is not None:
@@ -141,7 +144,7 @@ class SparseLoCo(diloco.DiLoCo):
         weights = dict.fromkeys(peers, 1.0)
         if self._over == "senders" and not self.guard.robust:
             usable = self.guard.usable(t, reads, weights)
-            return self._of(block, usable.values(), len(usable))
+            return self._mean_of(block, usable.values(), len(usable))
         mean = self.guard.mean(t, reads, weights, centre=self.last_mean(block))
         block.layout.clear_padding(mean)
         return mean

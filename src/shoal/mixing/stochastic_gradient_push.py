@@ -42,7 +42,8 @@ class StochasticGradientPush(Averaging):
             await self.step(block, scale=scale)
             return
         pushed = block.x.new_empty(block.numel + 1, device="meta", dtype=block.g.dtype)
-        base, then = partial(_weighted, block), partial(_pushed, block)
+        base = partial(_weighted, block)
+        then = partial(_pushed, block)
         pushed = await self.step(block, scale=scale, base=base, then=then, vectors=2, timing=pushed)
         mixed = await self.mix(block, t, row, pushed)
         await self.compute("place", partial(_place, block, mixed), 2.0 * block.nbytes)

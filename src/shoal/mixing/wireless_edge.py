@@ -29,10 +29,10 @@ from torch import Tensor
 from shoal.core.decisions import decide_at_leader
 from shoal.errors import BadMessage
 from shoal.mixing import federated
-from shoal.mixing._base import chosen
-from shoal.mixing._federated_round import Round
+from shoal.mixing._base import options_of
+from shoal.mixing._federated_round import FederatedRound
 from shoal.mixing._protocol import Context
-from shoal.mixing._radio import Device, allocate, finish_time
+from shoal.mixing._radio import EdgeDevice, allocate, finish_time
 
 BATCH = "wireless-edge.batch"
 """The batch size of this member's last local step."""
@@ -56,9 +56,9 @@ class WirelessEdge(federated.Federated):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._own = chosen(context, Options)
+        self._options = options_of(context, Options)
         self._planned = context.batch
-        self._smallest = min(self._own.min_batch, context.batch)
+        self._smallest = min(self._options.min_batch, context.batch)
         self._step_s: dict[int, float] = {}
         """Batch size → the shortest step since the last plan."""
         self._round_s = math.inf
@@ -72,64 +72,71 @@ class WirelessEdge(federated.Federated):
         self._weight = float(self.shared.number(BATCH) or self.context.batch)  # for a round that is repeated
         return super()._open(done)
 
-    def _place(self, t: int) -> int:
+    def _round_in_cycle(self, t: int) -> int:
         """The number of rounds since the last measurement began."""
-        return t // self.options.period % self._own.replan_every
+        return t // self.options.period % self._options.replan_every
 
     async def begin(self, t: int) -> int | None:
         if await super().begin(t) is None:
             return None
         size = self._planned
-        if TIMED_ROUNDS // 2 <= self._place(t) < TIMED_ROUNDS:
+        if TIMED_ROUNDS // 2 <= self._round_in_cycle(t) < TIMED_ROUNDS:
             size = size // 2 if size // 2 >= self._smallest else min(2 * size, self.context.batch)
         if size != self.batch_limit:
-            self.batch_limit, self._weight = size, float(size)
+            self.batch_limit = size
+            self._weight = float(size)
             await self.compute("round", partial(self.shared.set_number, BATCH, size), 0.0)
         self._step_began = self.world.now()
         return t
 
     async def end(self, t: int) -> None:
-        if self._trained and self.batch_limit and self._place(t) < TIMED_ROUNDS:
+        if self._trained and self.batch_limit and self._round_in_cycle(t) < TIMED_ROUNDS:
             seconds = self.world.now() - self._step_began
             self._step_s[self.batch_limit] = min(seconds, self._step_s.get(self.batch_limit, seconds))
         await super().end(t)
 
-    async def after_round(self, round_: Round, *, skipped: bool) -> None:
-        place, world = self._place(round_.t), self.world
+    async def after_round(self, round_: FederatedRound, *, skipped: bool) -> None:
+        place = self._round_in_cycle(round_.t)
+        world = self.world
         if place < TIMED_ROUNDS // 2:
             self._round_s = min(self._round_s, world.now() - self._round_began)
         if place == TIMED_ROUNDS - 1 and world.numeric:
-            like, decide = torch.zeros(len(self.peers), dtype=torch.int64), partial(self._decide, round_.t)
+            like = torch.zeros(len(self.peers), dtype=torch.int64)
+            decide = partial(self._decide, round_.t)
             sizes = await decide_at_leader(
                 world, self.peers, round_.tag("batches"), self._measured(round_), decide, answer=like
             )
             if size := int(sizes[self.peers.index(world.me)]):
                 self._planned = max(self._smallest, min(size, self.context.batch))
-            self._step_s, self._round_s = {}, math.inf
+            self._step_s = {}
+            self._round_s = math.inf
         self._round_began = world.now()
 
-    def _measured(self, round_: Round) -> Tensor:
-        """The fields of this member's `Device`, and its current batch size; zeros if it has not been timed."""
+    def _measured(self, round_: FederatedRound) -> Tensor:
+        """The fields of this member's `EdgeDevice`, and its current batch size; zeros if it has not been timed."""
         if not self._step_s:
             return torch.zeros(6, dtype=torch.float64)
-        (small, small_s), (large, large_s) = min(self._step_s.items()), max(self._step_s.items())
+        (small, small_s) = min(self._step_s.items())
+        (large, large_s) = max(self._step_s.items())
         sample_s = large_s / large
         if large > small:
             sample_s = max(0.0, min(sample_s, (large_s - small_s) / (large - small)))
         rate = math.inf if round_.aggregates else self.world.link(round_.aggregator).bandwidth_bytes_per_s
-        fixed_s, period = max(0.0, large_s - sample_s * large), self.options.period
+        fixed_s = max(0.0, large_s - sample_s * large)
+        period = self.options.period
         times = [period * sample_s, period * fixed_s, self.encoded_size().nbytes / rate]
         return torch.tensor([*times, self._smallest, self.context.batch, self._planned], dtype=torch.float64)
 
     def _decide(self, t: int, reports: Sequence[Tensor]) -> Tensor:
         """Each member's next batch size; 0 keeps its current one."""
-        devices, current = dict[str, Device](), list[int]()
+        devices = dict[str, EdgeDevice]()
+        current = list[int]()
         for peer, report in zip(self.peers, reports, strict=True):
             sample_s, fixed_s, upload_s, smallest, largest, size = numbers = report.tolist()
             if not all(0 <= number < 1e9 for number in numbers) or (largest and not 1 <= smallest <= largest):
                 raise BadMessage(peer, t, f"batches: a measurement of {numbers}")
             if largest:
-                devices[peer] = Device(
+                devices[peer] = EdgeDevice(
                     sample_s=sample_s, fixed_s=fixed_s, upload_s=upload_s, smallest=int(smallest), largest=int(largest)
                 )
                 current.append(int(size))
@@ -144,5 +151,6 @@ class WirelessEdge(federated.Federated):
         return torch.tensor([self.world.decide("batch-size", batches.get(peer, 0)) for peer in self.peers])
 
 
-traits, rhythm = federated.traits, federated.rhythm
+traits = federated.traits
+rhythm = federated.rhythm
 strategy = WirelessEdge

@@ -35,9 +35,9 @@ from shoal.compress.none import is_dense
 from shoal.core.state import Block
 from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, dense, only_bytes
 from shoal.errors import UserError
-from shoal.mixing._base import Base, chosen
-from shoal.mixing._borrowed import Borrowed
-from shoal.mixing._encoding import CodecName, Coded, refuse_coarse
+from shoal.mixing._base import BaseMixing, options_of
+from shoal.mixing._borrowed import RemoteBucket
+from shoal.mixing._encoding import BucketCodec, CodecName, refuse_coarse
 from shoal.mixing._protocol import Context, Traits
 from shoal.utils import registry
 from shoal.utils.units import WrongValueError
@@ -65,7 +65,7 @@ class Options(registry.Options):
         return self
 
 
-class Zero(Base):
+class Zero(BaseMixing):
     """x(t+1) = x(t) + local step with ``sum_i g_i / sum_i w_i``, taken by one owner per bucket.
 
     Raises:
@@ -76,17 +76,17 @@ class Zero(Base):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        options = chosen(context, Options)
-        self._up, self._down = (Coded(self.world, parse(name)) for name in (options.codec, options.gather_codec))
+        options = options_of(context, Options)
+        self._up, self._down = (BucketCodec(self.world, parse(name)) for name in (options.codec, options.gather_codec))
         self._keeper = keepers(self.blocks)
         self.traits = traits(options)
         self._shards_parameters = False
-        self._borrowed: dict[Block, Borrowed] = {}
+        self._borrowed: dict[Block, RemoteBucket] = {}
         self._fetches: dict[Block, Task[None]] = {}
         """The borrowed buckets whose parameters are here for passes, or on their way."""
         self._servers: dict[Block, list[Task[None]]] = {}
         self._unsettled: int | None = None
-        """The last step, if the workers have lacked parameters since then."""
+        """The last step, if workers have been without some parameters since then; otherwise None."""
         for block in self.blocks:
             mine = self._keeper[block.key] == self.world.me
             if mine and not block.stepped_here:
@@ -98,7 +98,7 @@ class Zero(Base):
 
     def shard_parameters(self) -> None:
         self._shards_parameters = True
-        self._borrowed = {block: Borrowed(block) for block in self.blocks if not block.stepped_here}
+        self._borrowed = {block: RemoteBucket(block) for block in self.blocks if not block.stepped_here}
 
     async def begin(self, t: int) -> int:
         if not self._shards_parameters:
@@ -180,16 +180,18 @@ class Zero(Base):
             await send
 
     async def _sum(self, block: Block, up: Tag) -> float:
-        world, peers = self.world, block.owners.peers
+        world = self.world
+        peers = block.owners.peers
         parts = [None if peer == world.me else await world.recv(up, source=peer) for peer in peers]
         add = partial(_add, self._up, block, parts)
         return await self.compute("reduce", add, 2 * len(peers) * block.wire_nbytes, timing=0.0)
 
-    async def _pack(self, coded: Coded, block: Block, vector: Tensor, t: int) -> Payload:
+    async def _pack(self, coded: BucketCodec, block: Block, vector: Tensor, t: int) -> Payload:
         """A message with `vector`. What follows the bucket's elements in it is never compressed."""
         if is_dense(coded.codec):
             return dense(vector)
-        encode, tail = partial(coded.pack_any, block, vector[: block.numel], t), dense(vector[block.numel :])
+        encode = partial(coded.pack_any, block, vector[: block.numel], t)
+        tail = dense(vector[block.numel :])
         body = await self.compute("encode", encode, 2 * block.nbytes, timing=coded.size(block.numel, vector.dtype))
         return Payload((*body.tensors, *tail.tensors), body.nbytes + tail.nbytes, body.codec)
 
@@ -198,7 +200,8 @@ class Zero(Base):
         return [world.spawn(world.send(peer, tag, body), tag.kind) for peer in block.owners.peers if peer != world.me]
 
     async def _follow(self, block: Block, t: int, up: Tag, norm: Tag, down: Tag) -> None:
-        world, keeper = self.world, self._keeper[block.key]
+        world = self.world
+        keeper = self._keeper[block.key]
         gradient = block.wire
         if self._shards_parameters:
             take = self._borrowed[block].take_gradient
@@ -218,7 +221,8 @@ class Zero(Base):
 
 def keepers(blocks: Sequence[Block]) -> dict[Key, Peer]:
     """Bucket → the owner that steps it. Buckets go, largest first, to the owner with the fewest elements so far."""
-    kept, found = Counter[tuple[tuple[Peer, ...], Peer]](), dict[Key, Peer]()
+    kept = Counter[tuple[tuple[Peer, ...], Peer]]()
+    found = dict[Key, Peer]()
     for block in sorted(blocks, key=lambda block: (-block.numel, block.key)):
         peers = block.owners.peers
         _, found[block.key] = min((kept[peers, peer], peer) for peer in peers)
@@ -226,19 +230,21 @@ def keepers(blocks: Sequence[Block]) -> dict[Key, Peer]:
     return found
 
 
-def _unpack(coded: Coded, block: Block, message: Message, like: Tensor) -> Tensor:
+def _unpack(coded: BucketCodec, block: Block, message: Message, like: Tensor) -> Tensor:
     """The inverse of `Zero._pack`; the result may be non-finite."""
     if is_dense(coded.codec):
         return message.one(like, finite=False)
-    vector, parts = torch.empty_like(like), message.body.tensors
-    elements, tail = vector[: block.numel], vector[block.numel :]
+    vector = torch.empty_like(like)
+    parts = message.body.tensors
+    elements = vector[: block.numel]
+    tail = vector[block.numel :]
     coded.unpack_into(replace(message, body=replace(message.body, tensors=parts[:-1])), elements)
     tail.copy_(replace(message, body=dense(*parts[-1:])).one(tail, finite=False))
     block.layout.clear_padding(elements)
     return vector
 
 
-def _add(coded: Coded, block: Block, parts: Sequence[Message | None]) -> float:
+def _add(coded: BucketCodec, block: Block, parts: Sequence[Message | None]) -> float:
     """Set `block.wire` to the sum of `parts`, where None is the local term; return its `Block.square_norm`."""
     total = torch.zeros_like(block.wire)
     for part in parts:

@@ -30,15 +30,17 @@ from pydantic import Field
 from torch import Tensor
 
 from shoal.core.state import Block
-from shoal.mixing._adam import AdamOptions, BuiltInAdam, M
-from shoal.mixing._base import chosen
+from shoal.mixing._adam import BuiltInAdam, BuiltInAdamOptions, M
+from shoal.mixing._base import options_of
 from shoal.mixing._protocol import Context, Traits
-from shoal.mixing._two_hops import SERVER, WORKER
+from shoal.mixing._two_hops import SERVER_RESIDUAL, WORKER_RESIDUAL
 
-U, START, RATES = "adam.u", "adam.start", "adam.rates"
+U = "adam.u"
+START = "adam.start"
+RATES = "adam.rates"
 
 
-class Options(AdamOptions):
+class Options(BuiltInAdamOptions):
     freeze: int = Field(
         default=100,
         ge=1,
@@ -79,11 +81,12 @@ def sync_steps(freeze: int, double_every: int, longest: int) -> Iterator[int]:
         t += 1 if t < freeze else min(longest, 2 ** min((t - freeze) // double_every, 60))
 
 
-class Steps:
+class StepSet:
     """A membership test on an ascending sequence of steps. Queries must not decrease."""
 
     def __init__(self, steps: Iterator[int]) -> None:
-        self._steps, self._at = steps, -1
+        self._steps = steps
+        self._at = -1
 
     def __contains__(self, t: int) -> bool:
         while self._at < t and (following := next(self._steps, None)) is not None:
@@ -96,9 +99,9 @@ class ZeroOneAdam(BuiltInAdam):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        options = chosen(context, Options)
-        self.variance = Steps(variance_steps(options.kappa, options.freeze))
-        self.syncs = Steps(sync_steps(options.freeze, options.double_every, options.longest))
+        options = options_of(context, Options)
+        self.variance = StepSet(variance_steps(options.kappa, options.freeze))
+        self.syncs = StepSet(sync_steps(options.freeze, options.double_every, options.longest))
         self._gradient_steps = options.freeze if options.before_freeze == "gradients" else 0
 
     async def update(self, block: Block, t: int) -> None:
@@ -122,7 +125,7 @@ class ZeroOneAdam(BuiltInAdam):
         state = block.mixing_state
         state.pop(START, None)  # of a wrapper's checkpoint that was written under the paper's rule
         if t + 1 == self._gradient_steps:  # from now on the residuals are those of updates
-            for name in {WORKER, SERVER} & state.keys():
+            for name in {WORKER_RESIDUAL, SERVER_RESIDUAL} & state.keys():
                 state[name].zero_()
 
     async def _with_updates(self, block: Block, scale: float, t: int) -> None:
@@ -159,7 +162,8 @@ class ZeroOneAdam(BuiltInAdam):
 
     def _synchronise(self, block: Block, total: Tensor) -> None:
         """Step from x_0 by the mean of all workers' u, replacing the local steps since then."""
-        state, rates = block.mixing_state, float(block.mixing_state[RATES])
+        state = block.mixing_state
+        rates = float(block.mixing_state[RATES])
         mean = total.div_(len(block.owners.peers))
         moved = self.step_by(block, state[START], mean, rate=1.0, decay=rates)
         if rates:

@@ -1,6 +1,6 @@
 """The layout in which every member holds the whole model, so the survivors of a failure go on without rolling back.
 
-Members report their `Lineage`, from which `ReplicaRules` decide and `Recovery` transition the state.
+Members report their `Lineage`, from which `ReplicaRules` decide and `Recovery` moves the state.
 """
 
 from __future__ import annotations
