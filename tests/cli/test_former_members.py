@@ -14,6 +14,7 @@ from cli.test_joining import Machine, machines, node_a, started, until
 from forks import Program
 from shoal.cli.members import peer_lines
 from shoal.runtime.roster.credentials import MemberView, NetworkFolder, View, noted
+from shoal.transport.peering.address import Address
 from shoal.transport.peering.invitation import Contact, RunCredentials
 from shoal.utils.system import locked
 
@@ -34,7 +35,8 @@ def network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Network
 
 
 def show(network: NetworkFolder, *others: MemberView) -> None:
-    network.show(View(me="host-hhhhhhhh", address="", at=time.time(), doing={}, others=others))
+    address = str(Address(bytes(32), ("192.0.2.1:4433",)))
+    network.show(View(me="host-hhhhhhhh", address=address, at=time.time(), doing={}, others=others))
 
 
 def test_a_former_machine_is_expelled_with_all_its_workers(network: NetworkFolder, shoal: Shoal) -> None:

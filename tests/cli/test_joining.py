@@ -213,7 +213,7 @@ def test_who_is_expelled_is_told_why_and_let_in_no_more(
     wider = until(hosting, "invitation")  # it leads to node-b, too
     assert len(wider["invitation"]) > len(invitation)
     out = node_a.run("expel", "node-b", "--because", "your numbers are wrong")
-    assert out.startswith("expelled: node-b-") and out.endswith(f"; its invitation, {wider['name']}, is revoked\n")
+    assert out.startswith("expelled: node-b-") and f"; its invitation, {wider['name']}, is revoked\n" in out
     assert not any(command.startswith("shoal join") for command in until(joining, "summary")["next"])
     assert "this machine was expelled from the run: your numbers are wrong" in joining.communicate()[1]
     assert joining.returncode == 2

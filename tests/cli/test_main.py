@@ -90,6 +90,7 @@ def test_the_commands_are_a_decision() -> None:
         "lend",
         "list",
         "operators",
+        "organisers",
         "peers",
         "plan",
         "predict",

@@ -30,6 +30,7 @@ JOINING = "cli/test_joining.py"
 POOLING = "cli/test_pooling.py"
 FINETUNE = "cli/test_finetuning.py::test_two_stages_of_1_gb_train_resume_and_export_what_peft_trains"
 JOIN = f"{JOINING}::test_a_friend_joins_with_one_line_and_leaves"
+ORGANISERS = "cli/test_organisers.py::test_a_host_keeps_control_of_its_run"
 POOL = f"{POOLING}::test_friends_wait_for_memory_and_finish_without_the_first_host"
 DOCTOR = "cli/test_doctor.py::test_a_machine_with_its_job"
 LISTEN = "cli/test_doctor.py::test_a_listener_is_tested_and_ends_with_ctrl_c"
@@ -119,6 +120,8 @@ ELSEWHERE = {
     "shoal leave": JOIN,
     "shoal host my-job/job.toml --relay RELAY": f"{JOINING}::test_a_relay_introduces_who_comes",
     "shoal expel NAME": f"{JOINING}::test_who_is_expelled_is_told_why_and_let_in_no_more",
+    "shoal organisers --reserve": ORGANISERS,
+    "shoal organisers --add NAME": ORGANISERS,
     "shoal doctor": DOCTOR,
     "shoal doctor --train": "gpu/test_recovery.py::test_doctor_trains_and_its_report_names_nothing_personal",
     "shoal doctor my-job/job.toml": DOCTOR,

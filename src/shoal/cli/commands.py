@@ -24,7 +24,8 @@ FIRST = (
 GROUPS = {
     "Start": ("finetune", "pretrain", "init", "doctor", "data", "train"),
     "Use the result": ("evaluate", "chat", "serve", "export"),
-    "Elastic runs": ("worth", "host", "join", "leave", "end", "peers", "invite", "expel", "relay", "borrow", "lend"),
+    "Elastic runs": ("worth", "host", "join", "leave", "end", "peers", "relay", "borrow", "lend"),
+    "Control who joins": ("invite", "expel", "organisers"),
     "Measure and predict": ("probe", "plan", "simulate"),
     "Inspect a run": ("watch", "report", "explain", "compare", "replay"),
     "Look up": ("list", "show", "cache"),

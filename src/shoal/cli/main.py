@@ -36,6 +36,7 @@ from shoal.cli import (
     listing,
     membership,
     models,
+    organising,
     planning,
     predicting,
     pretraining,
@@ -70,6 +71,7 @@ pretraining.add_to(app)
 training.add_to(app)
 joining.add_to(app)
 membership.add_to(app)
+organising.add_to(app)
 lending.add_to(app)
 caching.add_to(app)
 planning.add_to(app)

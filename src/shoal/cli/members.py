@@ -7,8 +7,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from shoal.errors import UserError
-from shoal.runtime.roster.credentials import MemberView, View
+from shoal.runtime.roster.credentials import MemberView, NetworkFolder, View
 from shoal.runtime.roster.machines import machines_of
+from shoal.transport.peering.keys import key_part
 from shoal.utils import registry
 from shoal.utils.text import aligned, count, names, size
 from shoal.utils.transfer_rate import DownloadStatus
@@ -42,25 +43,43 @@ def peer_lines(views: Sequence[View], former: Sequence[MemberView] = ()) -> list
     return lines
 
 
-def resolve_machine(word: str, *groups: Sequence[MemberView]) -> list[MemberView]:
-    """The workers of the machine that `word` names, in the first of `groups` that has one.
+def _known_workers(network: NetworkFolder) -> list[list[MemberView]]:
+    """Those that are connected, this machine's, those that have left, and those of which only an address is known."""
+    views = network.views()
+    return [
+        [seen for view in views for seen in view.others],
+        [MemberView(peer=view.me, part="member", doing=view.doing) for view in views],
+        network.former_members(),
+        [MemberView(peer=contact.peer, part="member") for contact in network.contacts()],
+    ]
+
+
+def machines_with(parts: Collection[str], network: NetworkFolder) -> list[str]:
+    """The names of the machines whose workers' names end in these key-derived `parts`."""
+    workers = {key_part(worker.peer): worker for group in reversed(_known_workers(network)) for worker in group}
+    statuses = {workers[part].peer: workers[part].doing for part in parts if part in workers}
+    return [*(machine[0] for machine in machines_of(statuses)), *sorted({*parts} - workers.keys())]
+
+
+def machine_named(word: str, network: NetworkFolder, *, key: str) -> list[MemberView]:
+    """The workers of the machine that `word`, the value of the argument `key`, names. A present one takes precedence.
 
     `word` is a worker's full name, or a machine's name without its key suffix. A full name need not be known.
 
     Raises:
         UserError: no machine or several machines match.
     """
-    for group in groups:
+    for group in _known_workers(network):
         members = {member.peer: member for member in group}
         machines = machines_of({peer: member.doing for peer, member in members.items()})
         matches = [workers for workers in machines if word in workers or workers[0].rpartition("-")[0] == word]
         if len(matches) > 1:
             listed = ", ".join(workers[0] for workers in matches)
-            raise UserError(f"several peers match: {listed}", key="PEER", value=word, hint="write the whole name")
+            raise UserError(f"several peers match: {listed}", key=key, value=word, hint="write the whole name")
         if matches:
             return [members[worker] for worker in matches[0]]
     if not re.fullmatch("[a-z0-9-]+-[a-z2-7]{8}", word):
-        raise UserError("no such peer", key="PEER", value=word, hint="see `shoal peers`")
+        raise UserError("no such peer", key=key, value=word, hint="see `shoal peers`")
     return [MemberView(peer=word, part="member")]
 
 

@@ -44,6 +44,10 @@ Run = Annotated[Path, typer.Argument(help="A run's folder.", autocompletion=comp
 RunOrRuns = Annotated[
     Path, typer.Argument(help="A run's folder, or runs/JOB for the job's newest run.", autocompletion=complete_run)
 ]
+ElasticRun = Annotated[
+    Path | None,
+    typer.Argument(metavar="[RUN]", help="The run's folder, if several are active here.", autocompletion=complete_run),
+]
 CheckpointStep = Annotated[
     int | None, typer.Option("--step", help="Step of the checkpoint (default: the best if it was kept, or the newest).")
 ]

@@ -34,6 +34,11 @@ def access_text(access: Access) -> str:
     return _ACCESS[access.kind].format(access.where)
 
 
+def offer_text(invitation: Invitation, seconds: float, access: Access, needs: str) -> str:
+    """A new invitation with all that is said about it."""
+    return f"{invitation_text(invitation, seconds)}\n{conditions_text(access, needs)}"
+
+
 def conditions_text(access: Access, needs: str) -> str:
     """The lines below an invitation: from where it works, and for which machines."""
     return "\n".join(filter(None, [access_text(access), needs]))

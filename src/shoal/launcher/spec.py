@@ -152,13 +152,18 @@ class Simulation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Elastic:
-    """A member of an elastic run. Only the host has `relays` and prints an invitation."""
+    """A member of an elastic run. Only the host has `relays` and prints an invitation.
+
+    Args:
+        reserved: in a new run, only the host and those that it names may invite and expel.
+    """
 
     name: str | None = None
     port: int | None = None
     address: str | None = None
     relays: tuple[str, ...] = ()
     invite_for: str = INVITE_FOR
+    reserved: bool = False
 
     def __post_init__(self) -> None:
         _check_count("--port", self.port, LAST_PORT)

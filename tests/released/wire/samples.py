@@ -33,7 +33,8 @@ from shoal.transport.peering import admission, engine, handshake
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.invitation import Contact, Invitation
-from shoal.transport.peering.keys import peer_name
+from shoal.transport.peering.keys import key_part, peer_name
+from shoal.transport.peering.organisers import Orders, SignedOrders
 from shoal.utils.pieces import PIECE_BYTES, Artifact
 from shoal.utils.transfer_rate import DownloadStatus
 
@@ -102,6 +103,7 @@ def _admission() -> Iterator[tuple[str, bytes]]:
     with mock.patch("shoal.PROTOCOL", 1), mock.patch.object(admission, "full_version", return_value="a version"):
         guest_greeting = AdmissionControl(FRIEND, FRIEND_KEY, part="guest", invitation=invitation).greeting(HOST_KEY)
     yield "invitation", str(invitation).encode()
+    yield "signed invitation", str(replace(invitation, admits=invitation.admits.signed(bytes(32)))).encode()
     yield "guest's greeting", guest_greeting
     host.admit(FRIEND_KEY, guest_greeting)
     yield "member's greeting to a guest", host.greeting(FRIEND_KEY)
@@ -118,6 +120,7 @@ async def _lobby() -> dict[str, bytes]:
         host.say({"download": DownloadStatus(1, 2, 3).encode(), "spent": spent.encode()})
         host.revoke(["revoked"])
         host.expel({"expelled": "a reason"})
+        host.obey(SignedOrders.of(Orders(revision=1, hosts=[key_part(host.me)], appointed=[]), b"anna".ljust(32)))
         await friend.downloader.fetch_bytes(artifact, most=len(CONTENT))
     await run.close()
     frames = sorted((call.args[2] for call in carry.call_args_list), key=_bytes)

@@ -57,6 +57,7 @@ def host(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
             resume=spec.resume,
             relay=relay,
             loan_relays=Loans().relays_in_use(),
+            reserved=placement.reserved,
             reach=reach,
             resources=limits_of(spec.resources),
         )

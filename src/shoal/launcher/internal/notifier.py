@@ -14,10 +14,9 @@ from shoal.launcher.internal.download_notes import DownloadNotes
 from shoal.launcher.internal.recording import Recorder
 from shoal.launcher.internal.stalls import stall_cause
 from shoal.launcher.invitation_texts import (
-    conditions_text,
     invitation_json,
-    invitation_text,
     more_members_text,
+    offer_text,
     public_address_text,
 )
 from shoal.runtime.members.reachability import access_of
@@ -75,10 +74,11 @@ class MembershipNotifier:
                 continue
             if self._contact_polls and not views[0].others:
                 self._contact_polls -= 1
-            elif self._invite_for is not None:
-                self._invite(self._invite_for)
-                self._invite_for = None
-            elif self._invitation is not None and _knows_machines(views):
+            elif self._invitation is None:
+                self._invite()
+            elif reason := self._why_void(self._invitation):
+                self._invite(f"{reason}, so the earlier invitation no longer works\n")
+            elif _knows_machines(views):
                 self._renew_invitation(self._invitation)
             self._downloads.update(views, time.monotonic())
             self._report_download(views[0])
@@ -98,11 +98,23 @@ class MembershipNotifier:
         self._names |= dict.fromkeys(workers, name)
         return name
 
-    def _invite(self, seconds: float) -> None:
-        with suppress(UserError):  # the worker has already exited and reports why
-            invitation = self._network.invite(time.time() + seconds)
-            conditions = conditions_text(access_of(invitation, self._network), self._network.needs)
-            self._show(invitation, f"{invitation_text(invitation, seconds)}\n{conditions}")
+    def _invite(self, preface: str = "") -> None:
+        if self._invite_for is None:
+            return
+        network = self._network
+        with suppress(UserError, OSError):  # the worker has exited and reports why, or the disk is full
+            invitation = network.invite(time.time() + self._invite_for)
+            offer = offer_text(invitation, self._invite_for, access_of(invitation, network), network.needs)
+            self._show(invitation, preface + offer)
+
+    def _why_void(self, invitation: Invitation) -> str:
+        """What has ended `invitation` as a side effect; empty if nothing has."""
+        network = self._network
+        if invitation.admits.name in network.revoked():
+            expelled = network.expelled_with(invitation.admits.name)
+            return f"{expelled[0]} was expelled" if expelled else ""
+        is_reserved = network.rights.appointed() is not None
+        return "only organisers may invite now" if is_reserved and not invitation.admits.signature else ""
 
     def _renew_invitation(self, invitation: Invitation) -> None:
         """Emit the invitation again when it lists twice as many members, or gains an address that is reachable from

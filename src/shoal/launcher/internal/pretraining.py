@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from shoal.analysis.predict.pretraining import Predicted, step_time_here
 from shoal.cluster.cards import named_cards, uplink_of
 from shoal.errors import UserError
@@ -46,6 +48,8 @@ def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
             hosted=isinstance(spec.placement, Elastic),
             resume=spec.resume,
         )
+    if isinstance(spec.placement, Elastic):  # a club is too large for everybody to invite and expel
+        spec = replace(spec, placement=replace(spec.placement, reserved=True))
     spec = with_written_job(spec, choice.settings, emit, command="pretrain", dry_run=source.dry_run)
     if choice.seconds is not None:
         machines = f"{plural(len(cards), 'card')} with uplinks of {source.uplink}" if cards else "this machine"

@@ -57,6 +57,7 @@ class RunEnding:
             final = reports[holders[0]].progress.attendance
             attendance.adopt_work(final)
             attendance.add_results(attendance.complete_at, (), unsaved=reports.keys() - {*holders})
+        self._run_options.on_work(attendance.work)
         self._record_servers(reports)
 
     def _record_servers(self, reports: Reports[Any]) -> None:
@@ -65,7 +66,7 @@ class RunEnding:
         others = reports.keys() - {world.me, *(run_options.local_workers or ())}
         if others:
             self._expects_until = 0.0
-        elif run_options.is_host and self._has_failed and self._serving:
+        elif run_options.is_host and self._has_failed and not all(map(run_options.is_expelled, self._serving)):
             self._expects_until = world.now() + RECONNECT_DEADLINES * self._member.job.run.peer_deadline
             self._member.note(MAY_HAVE_FINISHED)
         keepers = {peer for peer in others if reports[peer].wishes.keeps and run_options.is_host}
@@ -88,6 +89,7 @@ class RunEnding:
         """Record the work or the evaluation in a `report` that was shown to the user."""
         if (fields := report.step_fields) is not None:
             self._history.attendance.add_work(fields["step"], fields.get("flops", {}))
+            self._run_options.on_work(self._history.attendance.work)
         elif report.kind == "eval":
             self._history.record_evaluation_report(report.fields)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 
@@ -56,6 +56,8 @@ class RunOptions:
     is_host: bool = False
     keep_s: float = 0.0
     ends_run: Callable[[], bool] = lambda: False
+    is_expelled: Callable[[Peer], bool] = lambda peer: False
+    on_work: Callable[[Mapping[Peer, float]], None] = lambda work: None
     on_rest: Callable[[], object] = gc.collect
     is_kept: bool = False
     background: Callable[[], AbstractContextManager[object]] = nullcontext

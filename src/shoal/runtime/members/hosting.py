@@ -43,6 +43,7 @@ def begin(
     resume: bool = False,
     relay: Invitation | None = None,
     loan_relays: Relays | None = None,
+    reserved: bool = False,
     reach: Reach = Reach(),  # noqa: B008 - it is frozen
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
 ) -> Prepared:
@@ -54,6 +55,7 @@ def begin(
             valid. If other members are training, this machine joins them and adopts their settings.
         relay: the line printed by `shoal relay` on another machine, which receives the run's secret and serves it.
         loan_relays: those of the host's loans. A run that invites lent machines uses them if it has no other way in.
+        reserved: in a new run, only this machine and those that it names may invite and expel.
 
     Raises:
         UserError: the input is invalid, or the job cannot run with changing membership.
@@ -95,6 +97,8 @@ def begin(
     prepared = prepare(wanted, names=names, runs=runs, world="open", resources=resources)
     try:
         network = NetworkFolder(prepared.folder.root).make(charter)
+        if reserved and stored is None:
+            network.rights.appoint(())
         pack(prepared, network.root)
         network.note_needs(needs_text(prepared.job, prepared.plan))
         network.know(contacts)

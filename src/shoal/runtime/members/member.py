@@ -46,6 +46,7 @@ class Member:
         self._network = network
         self._peer = peer
         self._trains_all_weights = trains_all_weights(prepared.job)
+        self._workers = prepared.workers
         self._number = prepared.workers.index(peer)
         self._lobby: StatusLobby | None = None
         self.doing = WorkerStatus(prepared.job.run.steps, prepared.workers, prepared.job.model.task)
@@ -75,7 +76,15 @@ class Member:
         options = reachability.links(network.reach, self._number)
         introductions_only = self._trains_all_weights and bool(options["relays"])
         endpoint = Endpoint(peer, secret, admission, note=_log, introductions_only=introductions_only, **options)
-        self._lobby = StatusLobby(endpoint, admission, artifacts, network=network, doing=self.doing)
+        self._lobby = StatusLobby(
+            endpoint,
+            admission,
+            artifacts,
+            network=network,
+            doing=self.doing,
+            secret=None if self._number else secret,
+            hosts=self._workers if self.is_host else (),
+        )
         self._lobby.introductions_only = introductions_only
         self._lobby.observed = endpoint.observed
         return self._lobby
@@ -85,6 +94,9 @@ class Member:
         assert self._lobby is not None
         self.doing.activity = world.activity
         self._lobby.on_refused = world.depart
+
+    def is_expelled(self, peer: str) -> bool:
+        return self._lobby is not None and self._lobby.is_expelled(peer)
 
     def weights(self, world: World) -> Weights:
         assert self._lobby is not None

@@ -2,7 +2,7 @@
 
 STATE/relay/own/           the relay's identity, so that its line and its runs' invitations survive a restart
   network/                 also the one run that a relay served before it could serve several
-  runs/ID/network/         each registered run: its secret, revoked invitations and expelled members
+  runs/ID/network/         each registered run: its secret, revoked invitations, expelled members and organisers
 STATE/relay/ID/            the same for a relay that was started with an invitation; network/ is of that run
 """
 
@@ -127,6 +127,7 @@ class RelayServer:
 
     def _admission(self, network: NetworkFolder) -> AdmissionControl:
         admission = AdmissionControl(self._me, self._key, part="relay", charter=network.charter, now=network.now)
+        admission.obey(*network.rights.orders())
         admission.revoke(network.revoked())
         admission.expel(network.expelled())
         return admission
@@ -149,7 +150,12 @@ class RelayServer:
     def _add(self, network: NetworkFolder) -> None:
         admission = self._admission(network)
         lobby = Lobby(
-            self._relay.add(admission), admission, ArtifactStore(), on_revoked=network.revoke, on_expelled=network.expel
+            self._relay.add(admission),
+            admission,
+            ArtifactStore(),
+            on_revoked=network.revoke,
+            on_expelled=network.expel,
+            on_orders=network.rights.note_orders,
         )
         lobby.say(_Forwarding().to_dict())
         self._runs[admission] = lobby

@@ -21,7 +21,9 @@ from shoal.transport.peering import Links, OnMet
 from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.downloads import ArtifactStore
 from shoal.transport.peering.invitation import Contact
+from shoal.transport.peering.keys import key_part
 from shoal.transport.peering.lobby import Lobby, unheard
+from shoal.transport.peering.organisers import Orders
 from shoal.utils.trace import Event, Span, Trace
 
 EVERY_S = 1.0
@@ -47,6 +49,8 @@ class WorkerStatus:
         self._machine = {"machine": sorted(workers)} if len(workers) > 1 else {}
         self.trace: Trace | None = None
         self.activity: Callable[[], dict[str, Any]] = dict
+        self.work: Mapping[Peer, float] = {}
+        """Each present or former member's FLOPs in the model."""
         self._steps = steps
         self._spent: Spent | None = None
         self._spent_at = -math.inf
@@ -74,6 +78,9 @@ class WorkerStatus:
             self._done.append((event.at, float(event.fields.get("weight") or 0.0)))
             while event.at - self._done[0][0] > SPEED_S and len(self._done) > 2:
                 del self._done[0]
+
+    def note_work(self, work: Mapping[Peer, float]) -> None:
+        self.work = dict(work)
 
     def to_dict(self) -> dict[str, Any]:
         """The status as a JSON-serialisable dict."""
@@ -123,6 +130,8 @@ class StatusLobby(Lobby):
 
     Args:
         doing: the source of this worker's status.
+        secret: this worker's, if it signs its machine's orders.
+        hosts: the workers of its machine, if that is the host.
     """
 
     def __init__(
@@ -133,8 +142,21 @@ class StatusLobby(Lobby):
         *,
         network: NetworkFolder,
         doing: StatusSource,
+        secret: bytes | None = None,
+        hosts: Sequence[Peer] = (),
     ) -> None:
-        super().__init__(links, admission, shelf, on_revoked=network.revoke, on_expelled=network.expel)
+        self._rights = network.rights
+        admission.obey(*self._rights.orders())
+        super().__init__(
+            links,
+            admission,
+            shelf,
+            on_revoked=network.revoke,
+            on_expelled=network.expel,
+            on_orders=self._rights.note_orders,
+        )
+        self._secret = secret
+        self._hosts = sorted(map(key_part, hosts))
         self._network = network
         self._status = doing
         self._writer: asyncio.Task[None] | None = None
@@ -188,6 +210,25 @@ class StatusLobby(Lobby):
                 async with asyncio.timeout(EVERY_S):
                     await self._news.wait()
 
+    def _follow_user(self) -> None:
+        """Apply the user's revocations and expulsions if this machine may make them, and sign its orders."""
+        admission = self._door
+        organisers = admission.organisers
+        if not organisers.includes(self.me):
+            return
+        admission.revoke(self._network.revoked())
+        admission.expel(self._network.expelled())
+        if self._secret is not None and (self._hosts or organisers.is_reserved):
+            orders = Orders(
+                hosts=self._hosts,
+                appointed=self._rights.appointed(),
+                revoked=[*admission.revoked],
+                expelled={**admission.expelled},
+            )
+            if (signed := organisers.revised(orders, self._secret)) is not None:
+                admission.obey(signed)
+        self._spread()
+
     def _write(self) -> None:
         """Apply the user's revocations and expulsions, broadcast this worker's status and write its view."""
         doing = self._status.to_dict()
@@ -195,8 +236,7 @@ class StatusLobby(Lobby):
             doing["received_bytes"] = sum(self.heard(peer) for peer in self.here)
         if (download := self.downloader.status) is not None:
             doing |= {"download": download.encode(), "prefetching": self.downloader.is_prefetching}
-        self.revoke(self._network.revoked())
-        self.expel(self._network.expelled())
+        self._follow_user()
         self.turned_away = self.turned_away or next(filter(None, map(self.told, self.addresses)), "")
         if self.turned_away and doing.get("newcomer"):
             self.on_refused()

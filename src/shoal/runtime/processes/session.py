@@ -163,6 +163,8 @@ def run_session(
             is_host=member is not None and member.is_host,
             keep_s=0.0 if member is None else member.keep_s,
             ends_run=lambda: member is not None and member.ends_run(),
+            is_expelled=lambda peer: member is not None and member.is_expelled(peer),
+            on_work=lambda work: None if member is None else member.doing.note_work(work),
             on_rest=partial(_rest, mailbox),
         )
 

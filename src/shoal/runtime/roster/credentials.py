@@ -14,13 +14,14 @@
       revoked          names of invitations revoked by any member
       came-with        name of the invitation that this machine joined with
       expelled         expelled members, with reasons
+      organisers  orders.json   who may invite and expel: see `shoal.runtime.roster.rights`
       luggage.json  held.json  job.toml  plan.json   served to joining machines: see `members.manifest`
       peers/PEER.json  a local worker's view of its peers, written about once a second
       met/PEER.json    the members that it has met, with their machines and invitations
       spent/PEER.json  the time breakdowns that it has received from peers, including former ones
 
-A worker rereads `dial`, `revoked` and `expelled` whenever it writes its view, so any of the user's processes can
-invite, revoke and expel through these files.
+A worker rereads `dial`, `revoked`, `expelled` and `organisers` whenever it writes its view, so any of the user's
+processes can invite, revoke and expel through these files.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from typing import Any
 
 from shoal.errors import UserError
 from shoal.runtime.roster.machines import machines_of
+from shoal.runtime.roster.rights import Rights
 from shoal.runtime.roster.time_breakdown import Spent
 from shoal.transport.peering.invitation import MOST_CONTACTS, Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import key_part
@@ -220,6 +222,10 @@ class NetworkFolder:
     # -------------------------------------------------------------------------------------------------- invitations
 
     @property
+    def rights(self) -> Rights:
+        return Rights(self.root, self.charter.run, self.expelled())
+
+    @property
     def needs(self) -> str:
         """The line of `shoal.runtime.members.needs`; empty if there is none."""
         return "".join(self._lines("needs"))
@@ -259,15 +265,16 @@ class NetworkFolder:
         """Create an invitation that is valid until `expires`, a Unix time on this machine's clock.
 
         Raises:
-            UserError: no local worker is in the run, so no current address is known.
+            UserError: no local worker is in the run, so no current address is known, or this machine may not invite.
         """
+        self.rights.refuse_unless_organiser("invite")
         invitation = self.charter.invite(expires=expires + self.clock_offset, contacts=self._hosts())
         self._append("invitations", [f"{invitation.admits.name} {int(invitation.admits.expires - self.clock_offset)}"])
-        return invitation
+        return self.rights.signed(invitation)
 
     def renewed(self, invitation: Invitation) -> Invitation:
-        """`invitation` with the current contacts. Raises as `invite`."""
-        return replace(invitation, contacts=tuple(self._hosts()[:MOST_CONTACTS]))
+        """`invitation` with the current contacts, and with a signature if it needs one. Raises as `_hosts`."""
+        return self.rights.signed(replace(invitation, contacts=tuple(self._hosts()[:MOST_CONTACTS])))
 
     def invitations(self) -> dict[str, int]:
         """The invitations created here: name → expiry as Unix time."""
@@ -319,9 +326,7 @@ class NetworkFolder:
 
     def former_members(self) -> list[MemberView]:
         """The members that a local worker has met, and that are neither connected nor expelled."""
-        members: dict[str, dict[str, Any]] = {}
-        for path in sorted((self.root / "met").glob("[!.]*.json")):
-            members |= _read_members(path)
+        members = self._met()
         views = self.views()
         present = {view.me for view in views} | {seen.peer for view in views for seen in view.others}
         excluded = {*map(key_part, present), *self.expelled()}
@@ -330,6 +335,18 @@ class NetworkFolder:
             for peer, details in members.items()
             if key_part(peer) not in excluded
         ]
+
+    def expelled_with(self, invitation: str) -> list[str]:
+        """The expelled workers that have joined with the invitation of this name."""
+        expelled = self.expelled()
+        met = self._met()
+        return [peer for peer in met if key_part(peer) in expelled and met[peer].get("came_with") == invitation]
+
+    def _met(self) -> dict[str, dict[str, Any]]:
+        members: dict[str, dict[str, Any]] = {}
+        for path in sorted((self.root / "met").glob("[!.]*.json")):
+            members |= _read_members(path)
+        return members
 
     def hide(self, peer: str) -> None:
         """Remove the view of `peer`, which has left."""

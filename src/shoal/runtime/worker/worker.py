@@ -7,7 +7,7 @@ them only as `Membership`, `Executor`, `LoopHook` and `StepHook`.
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any
@@ -97,6 +97,8 @@ async def work(
     is_host: bool = False,
     keep_s: float = 0.0,
     ends_run: Callable[[], bool] = lambda: False,
+    is_expelled: Callable[[Peer], bool] = lambda peer: False,
+    on_work: Callable[[Mapping[Peer, float]], None] = lambda work: None,
     on_rest: Callable[[], object] = gc.collect,
 ) -> Outcome:
     """Train as one peer of a run.
@@ -119,7 +121,8 @@ async def work(
 
     The workers that have begun an elastic run pass `is_host`. When `ends_run` is true at one of them, all members save
     and stop. A member that finishes without them keeps the result for them for up to `keep_s`. It first drops its
-    model, and calls `on_rest` to free that memory.
+    model, and calls `on_rest` to free that memory. The host does not look for a member of which `is_expelled` is
+    true. `on_work` gets every member's FLOPs in the model whenever they change.
 
     Timing mode simulates only the training steps, without evaluation, checkpoints or loss reports.
     """
@@ -151,6 +154,8 @@ async def work(
         is_host=is_host,
         keep_s=keep_s,
         ends_run=ends_run,
+        is_expelled=is_expelled,
+        on_work=on_work,
         on_rest=on_rest,
     )
     take_part = partial(_take_part, world, job, plan)

@@ -20,6 +20,7 @@ from shoal.core.world import Peer
 from shoal.transport.peering._protocol import Admitted, Refused
 from shoal.transport.peering.invitation import Invitation, Pass, RunCredentials
 from shoal.transport.peering.keys import fits, key_part
+from shoal.transport.peering.organisers import Organisers, SignedOrders
 from shoal.utils.installation import full_version
 from shoal.utils.pieces import Artifact
 from shoal.utils.text import clock, printable
@@ -45,10 +46,11 @@ class _Pass(BaseModel):
     serial: _Hex
     expires: int = Field(ge=0, lt=2**32)
     proof: _Hex
+    signature: str = Field(default="", pattern=r"^([0-9a-f]{128})?$")
 
     def read(self) -> Pass:
         run, serial, proof = map(bytes.fromhex, (self.run, self.serial, self.proof))
-        return Pass(run=run, serial=serial, expires=self.expires, proof=proof)
+        return Pass(run=run, serial=serial, expires=self.expires, proof=proof, signature=bytes.fromhex(self.signature))
 
 
 class Greeting(BaseModel):
@@ -123,6 +125,7 @@ class AdmissionControl:
         """Names of revoked invitations, in the order in which they became known."""
         self.expelled: dict[str, str] = {}
         """Expelled peers: the key-derived part of the name → the reason."""
+        self.organisers = Organisers(self.expelled)
         self.came_with: dict[Peer, str] = {me: came_with}
         """The invitation with which each peer claims to have joined."""
         self.known: Callable[[], Mapping[Peer, str]] = dict
@@ -150,11 +153,25 @@ class AdmissionControl:
         return news
 
     def expel(self, whom: Mapping[str, str]) -> dict[str, str]:
-        """Ban these peers and return the newly banned ones."""
-        news = [part for part in whom if part not in self.expelled][: MOST_EXPELLED - len(self.expelled)]
-        found = {part: _brief(whom[part]) for part in news}
+        """Ban these peers, except the host's, and return the newly banned ones."""
+        news = [part for part in whom if part not in self.expelled and not self.organisers.is_host(part)]
+        found = {part: _brief(whom[part]) for part in news[: MOST_EXPELLED - len(self.expelled)]}
         self.expelled |= found
         return found
+
+    def hear(self, *, revoked: Iterable[str] = (), expelled: Mapping[str, str] | None = None) -> None:
+        """Apply what a member says without a signature, if every member may revoke and expel."""
+        if not self.organisers.is_reserved:
+            self.revoke(revoked)
+            self.expel(expelled or {})
+
+    def obey(self, *orders: SignedOrders) -> None:
+        """Apply those of `orders` that are an organiser's newest. Raises as `Organisers.accept`."""
+        for accepted in filter(None, map(self.organisers.accept, orders)):
+            for host in self.organisers.rules.hosts:  # it may have been reported as expelled before it was known
+                self.expelled.pop(host, None)
+            self.revoke(accepted.revoked)
+            self.expel(accepted.expelled)
 
     def greeting(self, to: bytes) -> bytes:
         told = Greeting(speaks=SPEAKS, name=self.me, part=self.part)
@@ -177,7 +194,11 @@ class AdmissionControl:
                 told.charter = self.charter.secret.hex()
             admits = self._invitation.admits
             told.admits = _Pass(
-                run=admits.run.hex(), serial=admits.serial.hex(), expires=admits.expires, proof=admits.proof.hex()
+                run=admits.run.hex(),
+                serial=admits.serial.hex(),
+                expires=admits.expires,
+                proof=admits.proof.hex(),
+                signature=admits.signature.hex(),
             )
         return told.model_dump_json(exclude_defaults=True).encode()
 
@@ -221,8 +242,7 @@ class AdmissionControl:
                 invited = it.admits is not None and charter.wrote(it.admits.read())
                 told = "this is an invitation to a run, not the line that `shoal relay` prints" if invited else ""
                 return Refused(f"{it.name} is a member of another run", told)
-            self.revoke(it.revoked)
-            self.expel(it.expelled)
+            self.hear(revoked=it.revoked, expelled=it.expelled)
             return None
         if it.admits is None or it.part != "guest":
             return Refused(f"{it.name} has no invitation" if it.admits is None else f"{it.name} is not a {it.part} yet")
@@ -233,6 +253,8 @@ class AdmissionControl:
             return Refused(f"{it.name} has an invitation that no member wrote")
         if admits.name in self.revoked:
             return _turned_away(it.name, "was revoked")
+        if not self.organisers.allow(admits):
+            return _turned_away(it.name, "is not from the host or one of its organisers")
         if (late := self._now() - admits.expires) > 0:
             return _turned_away(it.name, f"expired {clock(late)} ago")
         return None
@@ -246,8 +268,7 @@ class AdmissionControl:
         if charter.run != self._invitation.admits.run:
             return Refused(f"{it.name} is not in the run of this invitation")
         self.charter = charter
-        self.revoke(it.revoked)
-        self.expel(it.expelled)
+        self.hear(revoked=it.revoked, expelled=it.expelled)
         return None
 
 

@@ -6,7 +6,8 @@ nothing about what is trained.
 
     marker   "shoal1": "1" is the format version, and does not occur in base32
     rest     base32 of: bytes that follow (uint16) · run (8) · serial (5) · expires (uint32, seconds since 1970) ·
-             proof (16) · contacts (see `_pack`) · checksum (4)
+             proof (16) · for an organiser's signature, 255 and the signature (64) ·
+             contacts (see `_pack`) · checksum (4)
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ import re
 import secrets
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from io import BytesIO
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
 from shoal.errors import UserError
 from shoal.transport.peering.address import Address, is_name, is_public, joined, split
-from shoal.transport.peering.keys import KEY_BYTES, peer_name
+from shoal.transport.peering.keys import KEY_BYTES, SIGNATURE_BYTES, is_signed, peer_name, sign
 
 if TYPE_CHECKING:
     from shoal.core.world import Peer
@@ -37,6 +38,8 @@ _HEAD = struct.Struct(">8s5sI16s")
 MOST_PLACES = 4
 """Endpoints per contact, the most likely first."""
 _SUM_BYTES, _LENGTH_BYTES = 4, 2
+_SIGNED = b"\xff"
+"""No contact begins with this byte."""
 _FIRST_LETTERS = 8
 """Base32 characters that encode five bytes."""
 _PASTE_HINT = "ask for the whole line again, and paste it between quotes"
@@ -52,17 +55,33 @@ class Contact:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pass:
-    """The token that admits a newcomer. `expires` is in seconds since 1970."""
+    """The token that admits a newcomer.
+
+    Args:
+        expires: seconds since 1970.
+        signature: its author's, in a run in which only some members may invite.
+    """
 
     run: bytes
     serial: bytes
     expires: int
     proof: bytes
+    signature: bytes = b""
 
     @property
     def name(self) -> str:
         """The name by which a user revokes it."""
         return base64.b32encode(self.serial).decode().lower()
+
+    def packed(self) -> bytes:
+        """Without the signature."""
+        return _HEAD.pack(self.run, self.serial, self.expires, self.proof)
+
+    def signed(self, secret: bytes) -> Pass:
+        return replace(self, signature=sign(secret, MARKER.encode() + self.packed()))
+
+    def is_signed_by(self, key: bytes) -> bool:
+        return is_signed(key, MARKER.encode() + self.packed(), self.signature)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,7 +93,8 @@ class Invitation:
 
     def __str__(self) -> str:
         admits = self.admits
-        body = _HEAD.pack(admits.run, admits.serial, admits.expires, admits.proof) + b"".join(map(_pack, self.contacts))
+        signature = admits.signature and _SIGNED + admits.signature
+        body = admits.packed() + signature + b"".join(map(_pack, self.contacts))
         body += _sum(body)
         whole = len(body).to_bytes(_LENGTH_BYTES, "big") + body
         return MARKER + base64.b32encode(whole).decode().rstrip("=").lower()
@@ -118,8 +138,10 @@ class Invitation:
         if len(body) < _HEAD.size + _SUM_BYTES or _sum(body[:-_SUM_BYTES]) != body[-_SUM_BYTES:]:
             raise _damaged("the invitation is damaged")
         run, serial, expires, proof = _HEAD.unpack(body[: _HEAD.size])
-        admits = Pass(run=run, serial=serial, expires=expires, proof=proof)
-        return cls(admits=admits, contacts=_contacts(body[_HEAD.size : -_SUM_BYTES]))
+        rest = body[_HEAD.size : -_SUM_BYTES]
+        signature = rest[1 : 1 + SIGNATURE_BYTES] if rest.startswith(_SIGNED) else b""
+        admits = Pass(run=run, serial=serial, expires=expires, proof=proof, signature=signature)
+        return cls(admits=admits, contacts=_contacts(rest[1 + SIGNATURE_BYTES :] if signature else rest))
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ import re
 import secrets
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from shoal.errors import UserError
 from shoal.utils import system
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 KEY_BYTES = 32
 """Length of a secret, and of an Ed25519 public key."""
+SIGNATURE_BYTES = 64
 _MOST_WORKERS = 64
 """Workers per machine."""
 _LABEL_LETTERS, _PROOF_BYTES = 20, 5
@@ -89,11 +90,21 @@ def public_key(secret: bytes) -> bytes:
     Raises:
         UserError: iroh is not installed.
     """
+    return _iroh().SecretKey.from_bytes(secret).public().to_bytes()
+
+
+def sign(secret: bytes, message: bytes) -> bytes:
+    """The Ed25519 signature of `message`."""
+    return _iroh().SecretKey.from_bytes(secret).sign(message).to_bytes()
+
+
+def is_signed(key: bytes, message: bytes, signature: bytes) -> bool:
+    """Whether the holder of the public `key` has made `signature` for `message`."""
     try:
-        import iroh
-    except ImportError as error:
-        raise UserError("elastic runs need the iroh library", hint=install_command("open")) from error
-    return iroh.SecretKey.from_bytes(secret).public().to_bytes()
+        _iroh().EndpointId.from_bytes(key).verify(message, _iroh().Signature.from_bytes(signature))
+    except _iroh().IrohError:
+        return False
+    return True
 
 
 def peer_name(label: str, key: bytes) -> Peer:
@@ -111,6 +122,14 @@ def fits(peer: Peer, key: bytes) -> bool:
 def key_part(peer: Peer) -> str:
     """The key-derived suffix of a peer name, which does not depend on the label."""
     return peer.rpartition("-")[2]
+
+
+def _iroh() -> Any:
+    try:
+        import iroh
+    except ImportError as error:
+        raise UserError("elastic runs need the iroh library", hint=install_command("open")) from error
+    return iroh
 
 
 def _proof(key: bytes) -> str:

@@ -1,7 +1,7 @@
 """The layer between the links and the world, which handles all traffic other than training.
 
-Guests download artifacts before they join, relays forward, and members exchange their status, revocations and
-expulsions. The world sees only members and the frames that are meant for it.
+Guests download artifacts before they join, relays forward, and members exchange their status, revocations,
+expulsions and the organisers' orders. The world sees only members and the frames that are meant for it.
 """
 
 from __future__ import annotations
@@ -24,8 +24,10 @@ from shoal.transport.peering.dialing import NO_DIRECT_PATH
 from shoal.transport.peering.downloads import ASK, GIVE, PRIORITY, ArtifactStore, Downloader
 from shoal.transport.peering.engine import has_hung_up
 from shoal.transport.peering.keys import key_part
+from shoal.transport.peering.organisers import SignedOrders
 
 _REVOKED, _EXPELLED, _DOING = "lobby/revoked", "lobby/expelled", "lobby/doing"
+_ORDERS = "lobby/orders"
 _OURS = "lobby/"
 LAST_WORD_S = 0.2
 """Time for an expelled peer to read the reason before it is disconnected."""
@@ -43,6 +45,7 @@ class Lobby(DelegatingLinks):
         shelf: the artifacts to serve.
         on_revoked: called with the names of newly revoked invitations.
         on_expelled: called with newly expelled peers, in the form of `AdmissionControl.expelled`.
+        on_orders: called with all organisers' orders whenever one of them is new.
     """
 
     def __init__(
@@ -53,6 +56,7 @@ class Lobby(DelegatingLinks):
         *,
         on_revoked: Callable[[list[str]], None] = unheard,
         on_expelled: Callable[[dict[str, str]], None] = unheard,
+        on_orders: Callable[[list[SignedOrders]], None] = unheard,
     ) -> None:
         super().__init__(links)
         self.downloader = Downloader(partial(links.send, priority=PRIORITY), shelf, self._is_on_public_relay)
@@ -69,6 +73,8 @@ class Lobby(DelegatingLinks):
         """The message to show if this peer was expelled; otherwise empty."""
         door.known, door.address = self.whereabouts, lambda: links.address
         self._known = {*door.revoked, *door.expelled}
+        self._on_orders = on_orders
+        self._known_orders = {*door.organisers.signed.values()}
         self._members = set[Peer]()
         self._insiders = set[Peer]()  # members and relays
         self._tasks = set[asyncio.Task[None]]()
@@ -86,7 +92,7 @@ class Lobby(DelegatingLinks):
         await self._links.start(on_frame=self._arrived, on_lost=self._disconnected, on_met=self._met)
 
     def seek(self, peer: Peer, address: str) -> None:
-        if key_part(peer) in self._door.expelled or key_part(peer) == key_part(self.me):
+        if self.is_expelled(peer) or key_part(peer) == key_part(self.me):
             return
         self._links.seek(peer, address)
         self.addresses[peer] = address
@@ -115,14 +121,24 @@ class Lobby(DelegatingLinks):
         return self._door.parts.get(peer, "guest")
 
     def revoke(self, names: Iterable[str]) -> None:
-        """Revoke these invitations on all members."""
-        self._door.revoke(names)
+        """Revoke these invitations on all members, if every member may."""
+        self._door.hear(revoked=names)
         self._spread()
 
     def expel(self, whom: Mapping[str, str]) -> None:
-        """Ban and disconnect these peers on all members."""
-        self._door.expel(whom)
+        """Ban and disconnect these peers on all members, if every member may."""
+        self._door.hear(expelled=whom)
         self._spread()
+
+    def obey(self, orders: SignedOrders) -> None:
+        """Have all members apply these `orders`, if they are an organiser's newest."""
+        self._door.obey(orders)
+        if (why := self._door.expelled.get(key_part(self.me))) is not None:
+            self.turned_away = expelled_text(why)
+        self._spread()
+
+    def is_expelled(self, peer: Peer) -> bool:
+        return key_part(peer) in self._door.expelled
 
     def came_with(self, peer: Peer) -> str:
         """The name of the invitation with which `peer` joined; empty if unknown."""
@@ -155,7 +171,14 @@ class Lobby(DelegatingLinks):
         return False
 
     def _spread(self) -> None:
-        """Gossip the revocations and expulsions that admission control has learned since the last call."""
+        """Gossip the orders, revocations and expulsions that admission control has learned since the last call."""
+        all_orders = [*self._door.organisers.signed.values()]
+        if new_orders := [orders for orders in all_orders if orders not in self._known_orders]:
+            self._known_orders = {*all_orders}
+            with suppress(OSError):
+                self._on_orders(all_orders)
+            for peer in self._insiders:
+                self._tell_orders(peer, new_orders)
         if news := [name for name in self._door.revoked if name not in self._known]:
             self._known.update(news)
             with suppress(OSError):  # on a full disk they still apply, and members repeat them after a restart
@@ -175,6 +198,10 @@ class Lobby(DelegatingLinks):
             self._links.forget(peer)
             self._lost(peer, "was expelled")
 
+    def _tell_orders(self, peer: Peer, all_orders: Iterable[SignedOrders]) -> None:
+        for orders in all_orders:
+            self._tell(peer, _ORDERS, orders.model_dump_json())
+
     def _tell(self, peer: Peer, kind: str, *words: str) -> None:
         async def tell() -> None:
             with suppress(PeerLost):  # sent again when it reconnects
@@ -192,6 +219,7 @@ class Lobby(DelegatingLinks):
         if part == "guest":
             return
         self._insiders.add(peer)
+        self._tell_orders(peer, self._door.organisers.signed.values())
         if self._said is not None:
             self._tell(peer, _DOING, self._said)
         self._spread()
@@ -238,8 +266,9 @@ class Lobby(DelegatingLinks):
         elif peer not in self._insiders:
             raise ValueError(kind)
         elif kind == _REVOKED:
-            self._door.revoke(str(word) for word in words)
-            self._spread()
+            self.revoke(str(word) for word in words)
+        elif kind == _ORDERS:
+            self.obey(SignedOrders.model_validate_json(str(words[0])))
         else:
             said = json.loads(str(words[0]))
             if not isinstance(said, dict):
@@ -250,7 +279,8 @@ class Lobby(DelegatingLinks):
                 self._hear_of_expelled({str(part): str(why) for part, why in said.items()})
 
     def _hear_of_expelled(self, whom: Mapping[str, str]) -> None:
-        if (mine := key_part(self.me)) in whom:
+        organisers = self._door.organisers
+        if (mine := key_part(self.me)) in whom and not (organisers.is_reserved or organisers.is_host(self.me)):
             self.turned_away = expelled_text(whom[mine])
         else:
             self.expel(whom)
