@@ -111,7 +111,7 @@ def _prefer_deltas() -> None:
     """At full speed a tiny model is trained soonest by one member, which would stream nothing."""
     tuner = importlib.import_module("shoal.runtime.elastic.replicas.tuning").Tuner
     rank = tuner._rank
-    tuner._rank = lambda self, choice: rank(self, choice) + (0.0 if choice.period else 1e6)
+    tuner._rank = lambda self, each: rank(self, each) + (0.0 if "period" in each.method.options else 1e6)
 
 
 def _read_result(script: Script, root: Path) -> Result:

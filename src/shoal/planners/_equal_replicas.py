@@ -1,29 +1,26 @@
 """Replicas with equal cuts, priced with the methods of `adaptive`. Streamed deltas need such replicas.
 
 For each depth, the devices of every island are divided into pipelines, the fastest together. Those that are left over
-form pipelines across islands. A layout takes the first few pipelines, by their speed or by their distance from one of
-them, and divides the batch so that all finish together.
+form pipelines across islands. `shoal.mixing.subsets` then chooses among the pipelines, and divides the batch.
 """
 
 from __future__ import annotations
 
-import heapq
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby, pairwise
 
-from shoal.core.plan import BlockSpec, ParamSlice
+from torch import nn
+
 from shoal.job import Job
 from shoal.mixing.cut_costs import codec_steps
-from shoal.mixing.group_links import Group, Sizes
-from shoal.mixing.job_prices import method_steps
-from shoal.mixing.prices import Method
-from shoal.planners._chain import Chain
+from shoal.mixing.group_links import Sizes
+from shoal.mixing.subsets import Candidate
+from shoal.planners._blocks import blocks_of
 from shoal.planners._estimate import Estimator, RouteScore
 from shoal.planners._grouping import counts
+from shoal.planners._pipeline_subsets import Methods, PipelineSubsets
 from shoal.planners._protocol import Problem, Score
-from shoal.planners._replica_links import ReplicaLinks
 from shoal.planners._search import Search
 from shoal.planners._state import Pipe, State, alone
 
@@ -31,30 +28,18 @@ MOST_REPLICAS = 64
 """Larger groups gain nothing, by `shoal.mixing.loss_costs`."""
 CUTS = 3
 """For each depth, the cuts that suit so many kinds of pipelines are tried for all."""
-STARTS = 4
-"""Pipelines are also ordered by their distance from the fastest one of so many islands."""
 METHODS = 3
-"""So many are kept for a layout, since a simulation may show that the first waits for its links."""
-DTYPES = {2: "bfloat16", 4: "float32", 8: "float64"}
-
-Methods = Callable[[Group], Iterable[Method]]
-"""Those that a group may use."""
+"""The most methods that are kept for a layout, since a simulation may show that the first waits for its links."""
+NEAR = 1.5
+"""A layout may turn out to be the best if the formulas rank it within this factor of their best."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Replicas:
-    """A layout with a method.
-
-    Args:
-        step_s: by the formulas, for samples of the mean length.
-        steps: those that make the progress of one exact step.
-    """
+class Replicas(Candidate):
+    """A candidate with its pipelines. Its `step_s` is for samples of the mean length, and its `steps` include the cost
+    of the codec between stages."""
 
     state: State
-    group: Group
-    method: Method
-    step_s: float
-    steps: float
 
     @property
     def depth(self) -> int:
@@ -64,23 +49,18 @@ class Replicas:
     def devices(self) -> list[str]:
         return [name for pipe in self.state.pipes for name in pipe.devices]
 
-    @property
-    def rank(self) -> float:
-        """Its time for the progress of one exact step, with the margin in favour of exact methods."""
-        return self.step_s * self.steps * self.method.margin
-
 
 class ReplicaSearch:
     """The layouts of two or more replicas for the `problem` of `job`."""
 
-    def __init__(self, job: Job, problem: Problem, methods: Methods) -> None:
+    def __init__(self, job: Job, problem: Problem, model: nn.Module, methods: Methods) -> None:
         self.job = job
         self.problem = problem
         self._methods = methods
         self._estimator = Estimator(problem)
         self._search = Search(self._estimator)
         self._micro = min(problem.micro, problem.batch)
-        self._sizes = _sizes_of(self._estimator.chain)
+        self._sizes = _sizes_of(job, problem, model)
         cluster = problem.cluster
         devices = sorted(cluster.devices, key=lambda each: (-each.flops, -each.memory_bytes, each.host, each.name))
         devices.sort(key=lambda each: cluster.island_of(each.name))
@@ -107,19 +87,32 @@ class ReplicaSearch:
 
     def layouts(self, pipes: Sequence[Pipe], below_s: float) -> Iterator[Replicas]:
         """Those of one result of `pipes`, unless they cannot have a step `below_s`."""
-        if self._least_s(pipes) >= below_s:
+        subsets = PipelineSubsets(
+            problem=self.problem,
+            pipes={pipe.devices[0]: pipe for pipe in pipes},
+            fractions=self._fractions(pipes[0].cuts),
+            sizes=self._sizes,
+            wires=self._estimator.wires,
+            steps=self.job.run.steps,
+            all_weights=self.job.model.adapt.name == "none",
+            route=self._route,
+            fits=self._fits,
+            methods=self._methods,
+        )
+        if subsets.least_s >= below_s:
             return
-        fractions = self._fractions(pipes[0].cuts)
-        links = ReplicaLinks(self._estimator.wires, [pipe.devices for pipe in pipes], fractions)
-        subsets: dict[tuple[Pipe, ...], None] = {}
-        for order in self._orders(pipes, links):
-            islands = [self.problem.cluster.island_of(pipes[k].devices[0]) for k in order]
-            borders = [size for size, (one, other) in enumerate(pairwise(islands), 1) if one != other]
-            for size in sorted({*counts(len(order), 1, len(order)), *borders} - {1}):
-                subsets[tuple(pipes[k] for k in sorted(order[:size]))] = None
-        for subset in subsets:
-            if self._least_s(subset) < below_s and all(map(self._fits, shared := self._with_shares(subset))):
-                yield from self._cheapest(shared, links)
+        coded_steps = codec_steps(self.job, len(pipes[0].teams) - 1)
+        for candidates in subsets.search(below_s=below_s, slack=NEAR):
+            state = State(subsets.with_shares(candidates[0].shares), self._micro)
+            for candidate in candidates[:METHODS]:
+                yield Replicas(
+                    state=state,
+                    shares=candidate.shares,
+                    group=candidate.group,
+                    method=candidate.method,
+                    step_s=candidate.step_s,
+                    steps=coded_steps * candidate.steps,
+                )
 
     def score(self, replicas: Replicas) -> Score:
         """For samples of full length, as those of all candidates are."""
@@ -150,14 +143,6 @@ class ReplicaSearch:
     def _route(self, pipe: Pipe) -> RouteScore:
         return self._search.route(pipe, self._micro)
 
-    def _least_s(self, pipes: Sequence[Pipe]) -> float:
-        """No layout of `pipes` has a shorter step."""
-        return self.problem.fill * self.problem.batch / sum(1 / self._sample_s(pipe) for pipe in pipes)
-
-    def _sample_s(self, pipe: Pipe) -> float:
-        """What one more sample adds to its step."""
-        return self._route(pipe).each_s / min(self._micro, pipe.share) or self._route(pipe).step_s / pipe.share
-
     def _fits(self, pipe: Pipe) -> bool:
         route = self._route(pipe)
         memory = self._estimator.memory
@@ -168,69 +153,9 @@ class ReplicaSearch:
         trainable = self._estimator.chain.trainable
         return [float((trainable[stop] - trainable[start]) / trainable[-1]) for start, stop in pairwise(cuts)]
 
-    def _orders(self, pipes: Sequence[Pipe], links: ReplicaLinks) -> Iterator[list[int]]:
-        """Indices of `pipes`: by their speed, and by their distance from the fastest one of an island."""
-        indices = range(len(pipes))
-        yield [*indices]
-        names = [pipe.devices[0] for pipe in pipes]
-        starts: dict[int, str] = {}
-        for name in names:
-            starts.setdefault(self.problem.cluster.island_of(name), name)
-        for start in [*starts.values()][:STARTS]:
-            distances = links.byte_s([start], names)[0] + links.byte_s(names, [start])[:, 0]
-            yield sorted(indices, key=distances.__getitem__)
 
-    def _with_shares(self, pipes: Sequence[Pipe]) -> list[Pipe]:
-        """At least one sample for each, and the rest so that the last one finishes soonest."""
-        routes = [self._route(pipe) for pipe in pipes]
-        slopes = [*map(self._sample_s, pipes)]
-        shares = [1] * len(pipes)
-
-        def with_one_more(k: int) -> tuple[float, int]:
-            return routes[k].step_s + slopes[k] * (shares[k] + 1 - pipes[k].share), k
-
-        queue = sorted(map(with_one_more, range(len(pipes))))
-        for _ in range(self.problem.batch - len(pipes)):
-            _, k = queue[0]
-            shares[k] += 1
-            heapq.heapreplace(queue, with_one_more(k))
-        return [replace(pipe, share=share) for pipe, share in zip(pipes, shares, strict=True)]
-
-    def _cheapest(self, pipes: Sequence[Pipe], links: ReplicaLinks) -> list[Replicas]:
-        """The layout with each of its cheapest methods."""
-        routes = [self._route(pipe) for pipe in pipes]
-        crossed = defaultdict[str, float](float)
-        for route in routes:
-            for resource, seconds in route.crossed.items():
-                crossed[resource] += seconds
-        passes_s = max([*(route.step_s for route in routes), *crossed.values()])
-        busy = {resource: seconds / passes_s for resource, seconds in crossed.items()}
-        shares = [pipe.share for pipe in pipes]
-        group = Group(
-            sizes=self._sizes,
-            network=links.network([pipe.devices[0] for pipe in pipes], busy),
-            shares=shares,
-            stride=1,
-            compute_s=self.problem.fill * passes_s,
-            last_pass_s=self.problem.fill * min(route.each_s for route in routes),
-        )
-        coded_steps = codec_steps(self.job, len(pipes[0].teams) - 1)
-        priced = [
-            Replicas(
-                state=State(tuple(pipes), self._micro),
-                group=group,
-                method=method,
-                step_s=method.step_s(group),
-                steps=coded_steps * method_steps(self.job, method, shares),
-            )
-            for method in self._methods(group)
-        ]
-        return sorted(priced, key=lambda each: each.rank)[:METHODS]
-
-
-def _sizes_of(chain: Chain) -> Sizes:
-    """All trainable parameters as one bucket, which is ready only at the end of a step."""
-    numel = round(chain.trainable[-1])
-    itemsize = min(DTYPES, key=lambda size: abs(size * numel - sum(chain.trained_bytes)))
-    parameters = ParamSlice(name="parameters", shape=(numel,), dtype=DTYPES[itemsize])
-    return Sizes([BlockSpec(name="parameters", slices=(parameters,), decay=False, ready=1.0)])
+def _sizes_of(job: Job, problem: Problem, model: nn.Module) -> Sizes:
+    """The buckets of the whole model."""
+    trained = {name for name, parameter in model.named_parameters() if parameter.requires_grad}
+    order = [name for op in reversed(problem.graph.ops) for name in op.parameters if name in trained]
+    return Sizes(blocks_of(job, model, order, lambda name: None))

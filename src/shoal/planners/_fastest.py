@@ -15,8 +15,9 @@ from shoal.job.tables import Compression
 from shoal.mixing.job_prices import steps_of, written_method
 from shoal.planners._attempts import Attempts, Solution
 from shoal.planners._baseline import one_route
-from shoal.planners._equal_replicas import Methods, Replicas, ReplicaSearch
+from shoal.planners._equal_replicas import NEAR, Replicas, ReplicaSearch
 from shoal.planners._estimate import estimate
+from shoal.planners._pipeline_subsets import Methods
 from shoal.planners._sites import least_step_s, single_devices, sites
 from shoal.planners._write_out import check_job, for_mean_sample, prediction, write_out
 
@@ -26,8 +27,6 @@ FINALISTS = 3
 """The most layouts of equal replicas that are simulated. They differ in their depth or their method."""
 UPDATES = 1.05
 """About how much longer every simulated step is than by the formulas, which leave out the optimizer."""
-NEAR = 1.5
-"""A layout may turn out to be the best if the formulas rank it within this factor of their best."""
 
 
 def cost_s(solution: Solution | None) -> float:
@@ -105,7 +104,7 @@ def equal_replicas(
     found = sorted(_layouts(attempts, methods, least_depth, rival_s), key=lambda each: each[0].rank)
     finalists: dict[tuple[int, str], tuple[float, Solution]] = {}
     for replicas, search in found:
-        if replicas.rank >= rival_s or len(finalists) == FINALISTS:  # the formulas err on the fast side
+        if replicas.cost_s >= rival_s or len(finalists) == FINALISTS:  # the formulas err on the fast side
             break
         kind = replicas.depth, replicas.method.description
         if kind not in finalists and (solution := _solution(attempts, replicas, search)) is not None:
@@ -124,7 +123,7 @@ def _layouts(
     for job, problem in attempts.settings():
         if problem.memory == AUTO and has_any:
             return
-        search = ReplicaSearch(job, problem, methods)
+        search = ReplicaSearch(job, problem, attempts.loaded.model, methods)
         fitting = set[str]()
         for depth in (depth for depth in search.depths if depth >= least_depth):
             attempts.progress(f"planning replicas of {depth} stages" if depth > 1 else "planning replicas")

@@ -30,7 +30,7 @@ class ReplicaLinks(LinkTable):
         self._cluster = wires.cluster
         self._replicas = {devices[0]: devices for devices in replicas}
         self._fractions = fractions
-        self._links: dict[str, dict[str, tuple[float, float]]] = {name: {} for name in self._replicas}
+        self.links: dict[str, dict[str, tuple[float, float]]] = {name: {} for name in self._replicas}
         self._resources: dict[str, int] = {}
         """Pipe, uplink or downlink → its number."""
         pairs: list[int] = []
@@ -40,7 +40,7 @@ class ReplicaLinks(LinkTable):
             stages = zip(sender, receiver, fractions, strict=True)
             ways = [(wires.way(source, target), fraction) for source, target, fraction in stages if fraction]
             latency_s = max(way.latency_s for way, _ in ways)
-            self._links[sender[0]][receiver[0]] = latency_s, min(way.rate / fraction for way, fraction in ways)
+            self.links[sender[0]][receiver[0]] = latency_s, min(way.rate / fraction for way, fraction in ways)
             for way, fraction in ways:
                 for name, capacity in way.crosses:
                     pairs.append(a * len(replicas) + b)
@@ -51,7 +51,7 @@ class ReplicaLinks(LinkTable):
         self._seconds = np.array(seconds)
         """How long a byte from one replica to another, of `_pairs`, occupies a resource, of `_crossed`."""
         self._free = np.ones(len(self._resources))
-        super().__init__(self._links, [*self._replicas])
+        super().__init__(self.links, [*self._replicas])
 
     def transfer_s(self, senders: Sequence[str], receivers: Sequence[str], nbytes: Matrix | float) -> float:
         sent = np.zeros((len(self._replicas), len(self._replicas)))
@@ -72,5 +72,5 @@ class ReplicaLinks(LinkTable):
         )
         machines = [[name] for name in names]
         return Network(
-            links=self._links, table=table, machines=machines, spares=(), byte_s={}, memory_byte_s=memory_byte_s
+            links=self.links, table=table, machines=machines, spares=(), byte_s={}, memory_byte_s=memory_byte_s
         )

@@ -10,9 +10,10 @@ from shoal.core.world import Peer
 from shoal.mixing.explanation import explanation
 from shoal.mixing.group_rule import MOST_STRIDE, SMALLEST_GROUP
 from shoal.mixing.prices import GRADIENTS
+from shoal.mixing.subsets import MEMBER
 from shoal.runtime.elastic.lapses import lapses_per_s
 from shoal.runtime.elastic.replicas.choice import Choice
-from shoal.runtime.elastic.replicas.tuning import MEMBER, Tuner
+from shoal.runtime.elastic.replicas.tuning import Tuner
 from shoal.utils.text import MOST_NAMES, clock, names, plural
 
 ONE_SIDED = 2.0
@@ -52,7 +53,7 @@ def _idle_reason(tuner: Tuner, choice: Choice, idle: Peer) -> str:
         return f"a step has only {plural(batch, 'sample')}, since batch.size is fixed; set batch.adjustable = true"
     if len(workers) >= batch:
         return f"a step has only {plural(batch, 'sample')}" + (LOSS_OF_MORE if tuner.most_stride > 1 else "")
-    saved_s = choice.compute_s - tuner.compute_s(tuner.shares_among([*workers, idle], choice.stride))
+    saved_s = choice.compute_s - tuner.compute_s(tuner.balanced_shares([*workers, idle], choice.stride))
     if saved_s <= (MEMBER - 1) * choice.compute_s:
         if tuner.seconds(idle, 1) < choice.compute_s / MEMBER:
             return f"one more member would not shorten the longest share of a step's {plural(batch, 'sample')}"

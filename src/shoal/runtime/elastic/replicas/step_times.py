@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -12,13 +11,13 @@ from shoal.core.network.measured import LinkTable, MeasuredLinks
 from shoal.core.plan import Plan
 from shoal.core.world import Peer
 from shoal.mixing.group_links import Group, Network, Sizes
+from shoal.mixing.subsets import Shares, SubsetSearch
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
 
 
 @dataclass(frozen=True, kw_only=True)
-class StepTimes:
-    """`shares` are each member's samples in a step; a member with none is a spare. They add up to the batch times the
-    *stride*, which is at least 1 and need not be whole.
+class StepTimes(SubsetSearch):
+    """The members of an elastic run as a `SubsetSearch` sees them. A member with a share of 0 is a spare.
 
     Args:
         speeds: samples per second of each member in full passes, in the order of peers; 0.0: not known.
@@ -27,7 +26,6 @@ class StepTimes:
         byte_s: member → the computing time that it loses for each byte that it sends or receives.
         memory_byte_s: member → its time for a byte of its memory, where that is known.
         everyone: each member has its own data, so it gets a sample even if the batch has to grow.
-        dead_band: members that are slower than the fastest by at most this fraction get equal shares.
     """
 
     plan: Plan
@@ -67,14 +65,16 @@ class StepTimes:
         return self.speeds[peer] if self.speeds[peer] > 0 else self._usual_speed
 
     def seconds(self, peer: Peer, samples: float) -> float:
-        """The time in which `peer` computes these samples of a step."""
         if (seconds := self._seconds.get((peer, samples))) is None:
             cost = self.costs.get(peer)
             in_full_passes = cost.seconds(samples) * cost.speed if samples and cost is not None else samples
             seconds = self._seconds[peer, samples] = in_full_passes / self.speed_of(peer)
         return seconds
 
-    def speeds_with(self, shares: Mapping[Peer, int]) -> dict[Peer, float]:
+    def link(self, sender: Peer, receiver: Peer) -> tuple[float, float]:
+        return self.links[sender][receiver]
+
+    def speeds_with(self, shares: Shares) -> dict[Peer, float]:
         """The samples per second that each member attains with its share, measured or not."""
         slowed = [peer for peer in self.costs if shares.get(peer)]
         speeds = {peer: self.speed_of(peer) for peer in self.speeds}
@@ -85,40 +85,11 @@ class StepTimes:
         planned_size = sum(route.share for route in self.plan.routes)
         return max(planned_size, len(self.speeds)) if self.everyone else planned_size
 
-    def shares_among(self, peers: Sequence[Peer], stride: float = 1) -> dict[Peer, int]:
-        """At least one sample for each of `peers`, and the rest so that the last one finishes soonest.
-
-        Fixed costs make a step take about as long as the slowest single sample, whatever the shares. Within that time,
-        they stay as equal as possible.
-        """
-        batch = round(stride * self.batch)
-        peers = peers[:batch]
-        even_s = [self.seconds(peer, max(1, batch // len(peers))) for peer in peers]
-        if min(even_s) >= (1 - self.dead_band) * max(even_s):
-            each, rest = divmod(batch, len(peers))
-            even = {peer: each + (place < rest) for place, peer in enumerate(sorted(peers))}
-            return {peer: even.get(peer, 0) for peer in self.speeds}
-        least_s = max((self.seconds(peer, 1) for peer in peers if peer in self.costs), default=0.0)
-        free_s = (1 + self.dead_band) * least_s
-        shares = dict.fromkeys(peers, 1)
-
-        def with_one_more(peer: Peer) -> tuple[float, int, Peer]:
-            share = shares[peer] + 1
-            seconds = self.seconds(peer, share)
-            return (0.0, share, peer) if seconds <= free_s else (seconds, 0, peer)
-
-        queue = sorted(map(with_one_more, peers))
-        for _ in range(batch - len(peers)):
-            *_, peer = queue[0]
-            shares[peer] += 1
-            heapq.heapreplace(queue, with_one_more(peer))
-        return {peer: shares.get(peer, 0) for peer in self.speeds}
-
     def step_bytes(self, codec: str) -> int:
         """The size of one encoded gradient."""
         return self.sizes.total(codec)
 
-    def compute_s(self, shares: Mapping[Peer, int]) -> float:
+    def compute_s(self, shares: Shares) -> float:
         return max(self.seconds(peer, share) for peer, share in shares.items())
 
     def by_machine(self, peers: Iterable[Peer]) -> list[list[Peer]]:
@@ -127,8 +98,7 @@ class StepTimes:
             machines.setdefault(self.machines.get(peer) or peer, []).append(peer)
         return [*machines.values()]
 
-    def group(self, shares: Mapping[Peer, int]) -> Group:
-        """For the price of a `Method`."""
+    def group(self, shares: Shares) -> Group:
         working = {peer: share for peer, share in shares.items() if share}
         return Group(
             sizes=self.sizes,

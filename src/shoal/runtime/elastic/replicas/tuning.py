@@ -1,8 +1,7 @@
 """Chooses which members of an elastic run train, how they synchronise, and each one's share of the batch.
 
-A pure function of measured passes and links. It minimises the predicted time to a given loss: the time of a step,
-times the steps that an inexact method needs for one exact step, plus the transfers that must come first, and that of
-the final model to a host on standby. One machine alone is always among the candidates.
+A pure function of measured passes and links. To the search of `shoal.mixing.subsets`, it adds the transfers that must
+come first, and that of the final model to a host on standby. One machine alone is always among the candidates.
 
 Once a choice is in force, another must gain more than the noise of the measurements could explain.
 """
@@ -20,9 +19,10 @@ from typing import Any
 from shoal.core.plan import Plan
 from shoal.core.world import Peer
 from shoal.job import Job
-from shoal.mixing.group_links import ALIKE, Group
+from shoal.mixing.group_links import Group
 from shoal.mixing.group_rule import SMALLEST_GROUP, effective_members
-from shoal.mixing.prices import ADAPTIVE, Deltas, Method, allowed_methods
+from shoal.mixing.prices import ADAPTIVE, Method, allowed_methods
+from shoal.mixing.subsets import Candidate, Shares, size_margin
 from shoal.runtime.elastic.lapses import Intervals, lapses_per_s
 from shoal.runtime.elastic.replicas.bases import SNAPSHOT_CODEC
 from shoal.runtime.elastic.replicas.choice import Choice, Holders
@@ -32,8 +32,6 @@ CHANGE_MARGIN = 1.03
 DISMISSAL_MARGIN = 1.06
 """The gains for which the present choice is given up, and for which a present worker loses its samples or the same
 workers change their batch. To be replaced by a member that is about as fast, the gain must exceed `Tuner.dead_band`."""
-MEMBER = 1.002
-"""The minimum speed-up that a member must bring to be given samples."""
 SPARE = 1.01
 """The most by which keeping spares up to date may slow a run."""
 LOST_STEPS = 4
@@ -41,8 +39,6 @@ LOST_SHARE = 0.02
 """The most steps, or the largest share of the run, that a change of roles may take from the model."""
 FREE_S = 2.0
 """Transfers before the first step may take this long without affecting the choice."""
-MANY = 8
-"""More members than these are ordered by their links only where those differ clearly."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,7 +48,6 @@ class Tuner(StepTimes):
     Args:
         fixed: the options that the job sets; None: the job names another algorithm.
         follows_rule: `shoal.mixing.group_rule` suits the job's optimizer.
-        all_weights: the job trains those, and no adapter.
         most_stride: the most of the job's steps that a group may take at once.
         steps, done: the steps that are left, and those before them.
         present: the choice in force, if any.
@@ -63,7 +58,6 @@ class Tuner(StepTimes):
 
     fixed: Mapping[str, Any] | None
     follows_rule: bool = False
-    all_weights: bool = False
     most_stride: int = 1
     steps: float = math.inf
     done: int = 0
@@ -76,22 +70,11 @@ class Tuner(StepTimes):
 
     def choose(self) -> Choice:
         if self.fixed is None:
-            shares = self.shares_among(self._eligible)
+            shares = self._with_idle(self.balanced_shares(self._eligible), self.speeds)
             compute_s = self.compute_s(shares)
             return Choice(shares=shares, options=None, compute_s=compute_s, step_s=compute_s, cost_s=compute_s)
-        best: Choice | None = None
-        best_rank = math.inf
-        for least_s, shares in self._divisions():
-            if least_s >= best_rank:
-                break
-            group = self.group(shares)
-            for method in self._methods(shares, group, below=best_rank):
-                choice = self._priced(shares, method, group)
-                if (rank := self._rank(choice)) < best_rank or best is None:
-                    best = choice
-                    best_rank = rank
-        assert best is not None
-        return self._with_spares(best)
+        best = self.best()
+        return self._with_spares(self._priced(best.shares, best.method, best.group))
 
     def gain(self, current: Choice, peer: Peer, speed: float) -> float:
         """How many times faster a new choice would be than `current`, now that `peer` has this speed. It is 1 if
@@ -137,7 +120,7 @@ class Tuner(StepTimes):
         sources = [peer for peer in self.speeds if peer not in excluded]
         return nbytes * float(self.table.byte_s(sources, receivers).sum(1).min()) if sources and receivers else 0.0
 
-    def handover_s(self, shares: Mapping[Peer, int]) -> float:
+    def handover_s(self, shares: Shares) -> float:
         """The time in which the host gets the final weights from one of these members; none if it is among them."""
         host = self.holders.host
         if host is None or host in shares:
@@ -151,9 +134,12 @@ class Tuner(StepTimes):
         """The members that may get samples."""
         return [peer for peer in self.speeds if peer not in self.without_data] or [*self.speeds]
 
-    def _divisions(self) -> Iterator[tuple[float, dict[Peer, int]]]:
-        """The shares that are tried, each after a rank that neither they nor later ones can beat. Where the host gets
-        no samples, it is tried both as a spare and on standby."""
+    def _with_idle(self, shares: Shares, members: Collection[Peer]) -> Shares:
+        """`shares` in the order of peers, with the other `members` as spares."""
+        return {peer: shares.get(peer, 0) for peer in self.speeds if peer in shares or peer in members}
+
+    def _divisions(self) -> Iterator[tuple[float, Shares]]:
+        """The present shares come first. A host without samples is tried both as a spare and on standby."""
         holders = self.holders
         required = self.speeds.keys() if self.everyone else holders.required
         if (present := self.present) is not None and required <= present.shares.keys() <= self.speeds.keys():
@@ -162,51 +148,28 @@ class Tuner(StepTimes):
             has_data = {*present.workers} <= {*self._eligible}
             if has_source and has_data and fits_batch and present.stride <= self.most_stride:
                 yield 0.0, dict(present.shares)
-        for least_s, workers, stride in self._trials():
-            kept = {*workers, *required}
+        for least_s, shares in super()._divisions():
+            kept = {*shares, *required}
             if kept.isdisjoint(holders.sources):
                 kept.update(holders.sources[:1])
-            shares = self.shares_among(workers, stride)
-            yield least_s, {peer: share for peer, share in shares.items() if peer in kept}
+            yield least_s, self._with_idle(shares, kept)
             if holders.host is not None and holders.host not in kept:
-                yield least_s, {peer: share for peer, share in shares.items() if peer in kept or peer == holders.host}
+                yield least_s, self._with_idle(shares, {*kept, holders.host})
 
-    def _subsets(self) -> list[tuple[Peer, ...]]:
-        """The first k members in each of `_orders`, with and without the host, and with the present workers first.
-        The largest sets come first."""
+    def _orders(self) -> list[list[Peer]]:
+        """With and without the host: by speed, by links, and with the present workers first."""
         fastest = sorted(self._eligible, key=lambda peer: -self.speed_of(peer))
         host = self.holders.host if self.holders.host in fastest else None
         friends = [peer for peer in fastest if peer != host]
         incumbents = self._present_workers | self.arriving
         by_standing = sorted(fastest, key=lambda peer: (peer not in incumbents, self.holders.missing_share(peer)))
-        orders = [by_standing, fastest, *self._orders(fastest, host or fastest[0]), *self._orders(fastest, fastest[0])]
+        orders = [by_standing, fastest]
+        orders += self.link_orders(fastest, host or fastest[0])
+        orders += self.link_orders(fastest, fastest[0])
         if friends:
-            orders += [[peer for peer in by_standing if peer != host], friends, *self._orders(friends, friends[0])]
-        sizes = range(min(len(fastest), self.most_stride * self.batch), 0, -1)
-        return list(dict.fromkeys(tuple(sorted(order[:k])) for k in sizes for order in orders))
-
-    def _orders(self, peers: Sequence[Peer], first: Peer) -> list[list[Peer]]:
-        """`first`, followed by the other `peers`: by the latency of their links to it, and by their bandwidth."""
-        links = {peer: self.links[first][peer] for peer in peers if peer != first}
-        latencies = {peer: latency_s for peer, (latency_s, _) in links.items()}
-        byte_times = {peer: 1 / min(links[peer][1], self.links[peer][first][1]) for peer in links}
-        return [[first, *_ascending(latencies)], [first, *_ascending(byte_times)]]
-
-    def _trials(self) -> list[tuple[float, tuple[Peer, ...], float]]:
-        """Workers and a stride, after a rank that no choice with them can beat. The most promising come first."""
-        trials = []
-        for workers in self._subsets():
-            speeds = [self.speed_of(peer) for peer in workers]
-            shared_s = self.batch / sum(speeds)
-            members = round(effective_members(speeds))
-            single_s = max(self.seconds(peer, 1) for peer in workers)
-            for stride in self._strides(workers):
-                least_s = max(shared_s, single_s / stride)
-                if stride > 1:
-                    method = Deltas(1, stride)
-                    least_s *= method.margin * self._steps_with(method, members, self._length)
-                trials.append((least_s, workers, stride))
-        return sorted(trials, key=lambda trial: trial[0])
+            orders += [[peer for peer in by_standing if peer != host], friends]
+            orders += self.link_orders(friends, friends[0])
+        return orders
 
     def _strides(self, workers: Sequence[Peer]) -> list[float]:
         """Those that give `workers` equal shares, and the whole ones, which members of unequal speeds can divide."""
@@ -217,27 +180,17 @@ class Tuner(StepTimes):
     # --------------------------------------------------------------------------------------------------- candidates
 
     @property
-    def _length(self) -> float:
+    def run_steps(self) -> float:
         return max(1.0, self.done + self.steps)
 
-    def _steps_with(self, method: Method, members: float, steps: float) -> float:
-        return method.steps_per_exact_step(workers=members, steps=steps, all_weights=self.all_weights)
-
-    def _methods(self, shares: Mapping[Peer, int], group: Group, *, below: float) -> Iterator[Method]:
-        """The methods that the job allows with these `shares`, unless their steps alone rank no lower than `below`."""
+    def _methods(self, shares: Shares, group: Group) -> Iterable[Method]:
         assert self.fixed is not None
-        members = effective_members(group.shares)
         can_stream = len(self.by_machine(shares)) > 1 and (all(shares.values()) or not self.everyone)
         can_stream = can_stream and not self._loses_progress(shares)
-        steps = self._length if self.follows_rule else None
-        for method in allowed_methods(self.fixed, group, can_stream=can_stream, steps=steps):
-            factor = method.margin * self._steps_with(method, members, self._length) / group.stride
-            if factor * group.compute_s >= below and group.stride > 1:  # only longer periods follow
-                return
-            if factor * group.compute_s < below and factor * method.step_s(group) < below:
-                yield method
+        steps = self.run_steps if self.follows_rule else None
+        return allowed_methods(self.fixed, group, can_stream=can_stream, steps=steps)
 
-    def _loses_progress(self, shares: Mapping[Peer, int]) -> bool:
+    def _loses_progress(self, shares: Shares) -> bool:
         """Whether deltas would go on from weights that lack too much, with no worker that could send the rest."""
         holders = self.holders
         current = [peer for peer in shares if peer not in holders.lacking]
@@ -254,8 +207,7 @@ class Tuner(StepTimes):
         allowed_s = SPARE * choice.cost_s
         for peer in self.speeds:
             if peer not in choice.shares and (not choice.period or peer == self.holders.host):
-                shares = {each: choice.shares.get(each, 0) for each in self.speeds if each in {*choice.shares, peer}}
-                candidate = self._priced(shares, choice.method)
+                candidate = self._priced(self._with_idle(choice.shares, [peer]), choice.method)
                 if candidate.cost_s <= allowed_s + (0.0 if choice.period else FREE_S / max(1.0, self.steps)):
                     choice = candidate
         return choice
@@ -264,8 +216,9 @@ class Tuner(StepTimes):
     def _present_workers(self) -> set[Peer]:
         return set() if self.present is None else self.speeds.keys() & self.present.workers
 
-    def _rank(self, choice: Choice) -> float:
-        """Its cost, with the margins in favour of more exact methods and of the present choice."""
+    def _rank(self, candidate: Candidate) -> float:
+        """Its cost with all transfers, and with the margins in favour of exact methods and of the present choice."""
+        choice = self._priced(candidate.shares, candidate.method, candidate.group)
         present = self.present
         if present is None or choice.outline == present.outline:
             return _with_margin(choice)
@@ -295,7 +248,7 @@ class Tuner(StepTimes):
         total = sum(map(self.speed_of, holders))
         return min(self.seconds(peer, self.batch * self.speed_of(peer) / total) for peer in holders)
 
-    def _priced(self, shares: Mapping[Peer, int], method: Method, group: Group | None = None) -> Choice:
+    def _priced(self, shares: Shares, method: Method, group: Group | None = None) -> Choice:
         holders = self.holders
         options = method.options
         group = group or self.group(shares)
@@ -323,7 +276,7 @@ class Tuner(StepTimes):
             setup_s += self.sending_s(method.state_bytes(self.sizes), lacking)
             horizon = steps
         factor = self._steps_with(method, members, horizon)
-        cost_s = job_step_s * factor * (1 + (MEMBER - 1) * len(group.shares)) * (1 - waiting_steps / steps)
+        cost_s = job_step_s * factor * size_margin(group) * (1 - waiting_steps / steps)
         cost_s *= 1 + self._lapsing_share(shares, (1 + (period or 0)) * step_s)
         cost_s += (waiting_s + max(0.0, setup_s - FREE_S) + self.handover_s(shares)) / steps
         return Choice(
@@ -336,12 +289,6 @@ class Tuner(StepTimes):
             progress=1 / factor,
             setup_s=setup_s,
         )
-
-
-def _ascending(values: Mapping[Peer, float]) -> list[Peer]:
-    """Among many members, those with about the usual value keep their order, or noise would multiply the trials."""
-    usual = median(values.values()) if len(values) > MANY else 0.0
-    return sorted(values, key=lambda peer: usual if usual / ALIKE < values[peer] < usual * ALIKE else values[peer])
 
 
 def _with_margin(choice: Choice) -> float:
