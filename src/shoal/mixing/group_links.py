@@ -108,6 +108,13 @@ class Hop:
         self.handling_byte_s = 2 * (len(peers) - 1) * max(network.byte_s.get(peer, 0.0) for peer in peers)
         """The computing time that such messages take from a peer."""
 
+    def all_reduce_s(self, nbytes: float, hops: int = 2) -> float:
+        """How long a sum of `nbytes` occupies the busiest link.
+
+        In one hop, each peer sends all bytes to every other. In two, it sends each an equal chunk in both.
+        """
+        return nbytes * self.byte_s * (1 if hops == 1 else hops / self.count)
+
     @cached_property
     def owners(self) -> dict[Peer, int]:
         """The relative sizes of the chunks with which two hops end soonest; empty if they are equal.

@@ -145,7 +145,7 @@ class Gradients(Method):
         is_one_machine = len(network.machines) == 1
         hop = network.workers if is_one_machine else network.heads
         chunks = 1 if self.hops == 1 else hop.count
-        byte_s = self.hops * hop.byte_s / chunks
+        byte_s = hop.all_reduce_s(1.0, self.hops)
         total = group.sizes.total(self.codec)
         transfers = sorted(self._transfers(group), key=lambda each: each[0])[::-1]
         queued = accumulate(nbytes for _, nbytes in transfers)  # a bucket, and all that become ready after it
@@ -224,7 +224,7 @@ class Deltas(Method):
         nbytes = group.sizes.total(SIGNS.name) / self.period
         dense_bytes = group.sizes.total("none") / self.period
         averaging_s = max(
-            (2 * (hop.latency_s + dense_bytes * hop.byte_s / hop.count) for hop in network.within_machines), default=0.0
+            (2 * hop.latency_s + hop.all_reduce_s(dense_bytes) for hop in network.within_machines), default=0.0
         )
         slowed_s = group.compute_s + averaging_s + CODING_PASSES * dense_bytes * network.memory_byte_s
         if not self._is_chunked(heads.count):

@@ -10,7 +10,7 @@ from shoal.compress import parse
 from shoal.core.pass_times import computation_s, micro_batch_sizes, work_of
 from shoal.core.plan import BlockSpec, Plan, Sync
 from shoal.job import Job
-from shoal.planners._collectives import DirectAllReduce
+from shoal.planners._replica_links import network_of
 from shoal.utils import registry
 
 WAIT = 0.06
@@ -41,13 +41,14 @@ def _share(job: Job, cluster: Cluster, plan: Plan, blocks: Sequence[BlockSpec], 
     """
     if len(plan.peers) == 1:
         return 0.0
-    (whole, last), all_reduce = _slowest(job, cluster, plan), DirectAllReduce.among(cluster, plan.peers)
-    if all_reduce.latency_s + all_reduce.sending_s(sum(nbytes)) > whole:
+    whole, last = _slowest(job, cluster, plan)
+    hop = network_of(cluster, plan.peers).workers
+    if 2 * hop.latency_s + hop.all_reduce_s(sum(nbytes)) > whole:
         return 1.0
     free, before, total = 0.0, 0, sum(map(_numel, blocks))
     for block, size in zip(blocks, nbytes, strict=True):
-        free = max(free, whole - (1.0 - block.ready) * last) + all_reduce.sending_s(size)
-        if free + all_reduce.latency_s > (1.0 + WAIT) * whole:
+        free = max(free, whole - (1.0 - block.ready) * last) + hop.all_reduce_s(size)
+        if free + 2 * hop.latency_s > (1.0 + WAIT) * whole:
             return round(1.0 - (before + _numel(block) / 2) / total, 4) if before else 1.0
         before += _numel(block)
     return 0.0

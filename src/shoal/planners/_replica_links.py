@@ -8,6 +8,7 @@ from itertools import permutations
 
 import numpy as np
 
+from shoal.cluster import Cluster
 from shoal.core.network.measured import LinkTable, Matrix
 from shoal.mixing.group_links import Network
 from shoal.planners._links import LinkCosts
@@ -74,3 +75,8 @@ class ReplicaLinks(LinkTable):
         return Network(
             links=self.links, table=table, machines=machines, spares=(), byte_s={}, memory_byte_s=memory_byte_s
         )
+
+
+def network_of(cluster: Cluster, peers: Sequence[str]) -> Network:
+    """The network of devices that each hold the whole model."""
+    return ReplicaLinks(LinkCosts(cluster), [[peer] for peer in peers], [1.0]).network(peers, {})

@@ -19,7 +19,8 @@ from shoal.job.changed_options import CHANGED_OPTIONS
 from shoal.job.model import CLIP, CLIP_LOSS
 from shoal.mixing import Setting, Traits, unfit
 from shoal.optim._accum import AccumOptions
-from shoal.planners._collectives import HANDLING_S, DirectAllReduce
+from shoal.planners._collectives import HANDLING_S
+from shoal.planners._replica_links import network_of
 from shoal.utils import registry, schema, slices
 from shoal.utils.registry import Chosen
 from shoal.utils.text import plural
@@ -269,7 +270,7 @@ def sync_of(job: Job, cluster: Cluster, blocks: Sequence[BlockSpec]) -> Sync:
     given = {} if options is None else options.model_dump(mode="json", exclude_defaults=True)
     given |= {key: getattr(options, key) for key in CHANGED_OPTIONS.get(job.mixing.name, ())}
     if getattr(options, "unit", None) == AUTO and len(cluster.peers) > 1:
-        per_byte_s = DirectAllReduce.among(cluster, cluster.peers).sending_s(1.0)
+        per_byte_s = network_of(cluster, cluster.peers).workers.all_reduce_s(1.0)
         given |= {"unit": math.ceil(2 * (len(cluster.peers) - 1) * HANDLING_S / per_byte_s)} if per_byte_s else {}
     mixing = {"name": job.mixing.name, **given} if given else job.mixing.name
     return Sync(blocks=tuple(b.name for b in blocks), mixing=mixing, topology=chosen)

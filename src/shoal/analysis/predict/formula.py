@@ -202,12 +202,12 @@ def _all_reduce(work: Workload, workers: Mapping[Peer, _Worker], roads: Transfer
 
 def _direct_all_reduce(work: Workload, workers: Mapping[Peer, _Worker], roads: TransferModel) -> None:
     """An all-reduce in two all-to-all hops. Buckets use the links in sequence, and each hop adds one latency."""
-    direct = roads.direct(work.peers)
+    hop = roads.network(work.peers).workers
     free, left = 0.0, []  # when the links are free, and when each bucket arrives
     for b, part in enumerate(work.parts):
         joined = max(worker.ready[b] for worker in workers.values())
-        free = max(free, joined) + direct.sending_s(part.wire_bytes)
-        left.append(free + direct.latency_s)
+        free = max(free, joined) + hop.all_reduce_s(part.wire_bytes)
+        left.append(free + 2 * hop.latency_s)
     for worker in workers.values():
         summed = [at + worker.touch(4.0 * part.wire_bytes) for at, part in zip(left, work.parts, strict=True)]
         worker.update(worker.gate(summed))
@@ -295,9 +295,10 @@ def _traffic(
 ) -> tuple[float, dict[tuple[Peer, Peer], float]]:
     """A step's mean communication time, and its mean bytes per link."""
     if mixing == "direct-all-reduce" and len(work.peers) > 1:
-        direct, nbytes = roads.direct(work.peers), sum(part.wire_bytes for part in work.parts)
+        hop = roads.network(work.peers).workers
+        nbytes = sum(part.wire_bytes for part in work.parts)
         each = 2.0 * nbytes / len(work.peers)
-        return direct.sending_s(nbytes) + direct.latency_s, dict.fromkeys(permutations(work.peers, 2), each)
+        return hop.all_reduce_s(nbytes) + 2 * hop.latency_s, dict.fromkeys(permutations(work.peers, 2), each)
     seconds = 0.0
     found: dict[tuple[Peer, Peer], float] = {}
     for t in range(period):

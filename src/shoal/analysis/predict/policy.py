@@ -39,9 +39,9 @@ from shoal.mixing.loss_costs import CODECS
 from shoal.mixing.prices import FACTORS, POLICY_OPTIONS, RING, Deltas, Gradients, Method
 from shoal.planners import planning, sync
 from shoal.planners._bytes import state_bytes_per_element
-from shoal.planners._collectives import DirectAllReduce, per_byte_s
+from shoal.planners._collectives import per_byte_s
 from shoal.planners._links import LinkCosts
-from shoal.planners._replica_links import ReplicaLinks
+from shoal.planners._replica_links import network_of
 from shoal.planners.joint import Comparison, compare
 from shoal.simulation.jobs.evaluator import judge, rehearsed
 from shoal.simulation.jobs.steady_state import CROWDED, messages
@@ -89,9 +89,9 @@ class Search:
         self._numel = {single.slices[0].name: single.slices[0].numel for single in plan.blocks}
         self._total = sum(self._numel.values()) or 1
         self._factored = frozenset(single.slices[0].name for single in plan.blocks if single.rows)
-        direct = DirectAllReduce.among(cluster, plan.peers).sending_s(1.0)
-        self._per_byte_s = min(direct, per_byte_s(LinkCosts(cluster), plan.peers))
         self.compute_s = max(map(sum, Workload.of(job, cluster, plan).micros.values()))
+        direct = self.group.network.workers.all_reduce_s(1.0)
+        self._per_byte_s = min(direct, per_byte_s(LinkCosts(cluster), plan.peers))
         self.step_s: dict[Policy, float] = {}
         """The step time of each simulated candidate."""
         self._plans: dict[Policy, Plan] = {}
@@ -189,11 +189,9 @@ class Search:
 
     @cached_property
     def group(self) -> Group:
-        peers = self.plan.peers
-        links = ReplicaLinks(LinkCosts(self._cluster), [[peer] for peer in peers], [1.0])
         return Group(
             sizes=Sizes(self.plan.blocks),
-            network=links.network(peers, {}),
+            network=network_of(self._cluster, self.plan.peers),
             shares=[route.share for route in self.plan.routes],
             stride=1,
             compute_s=self.compute_s,

@@ -17,7 +17,7 @@ import numpy as np
 from shoal.cluster import Cluster
 from shoal.core.network import FluidNetwork
 from shoal.core.world import Peer
-from shoal.planners._collectives import DirectAllReduce
+from shoal.planners._replica_links import network_of
 from shoal.runtime.worlds.ring import chunk_nbytes
 from shoal.simulation.virtual.ring_time import Slack, Vector, ring_alone, ring_bytes, ring_times
 
@@ -60,7 +60,8 @@ class TransferModel:
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.direct, self._ring = cache(partial(DirectAllReduce.among, cluster)), cache(partial(ring_alone, cluster))
+        self.network = cache(partial(network_of, cluster))
+        self._ring = cache(partial(ring_alone, cluster))
 
     def carry(self, sends: Sequence[Send], sums: Sequence[Sum]) -> None:
         """Set the completion times of `sends` and `sums`, which share the links."""
