@@ -13,7 +13,7 @@ import pytest
 from offline import offline
 from released import projects
 from shoal.errors import UserError
-from shoal.runtime.members import manifest
+from shoal.runtime.members import run_download
 
 RECORDED = json.loads((projects.PROJECT / "went_on.json").read_text())
 
@@ -50,4 +50,4 @@ def test_joining_a_released_host_is_refused_with_both_versions(tmp_path: Path) -
     listed = (projects.PROJECT / "stored/friends/job-open/1/network/luggage.json").read_bytes()
     porter = mock.Mock(fetch_bytes=mock.AsyncMock(return_value=listed))
     with pytest.raises(UserError, match=r"shoal 0\.1\.0 \(protocol 1\), and here is .*; ask the host to update"):
-        asyncio.run(manifest.take(porter, mock.Mock(), "anna", home=tmp_path))
+        asyncio.run(run_download.download_run(porter, mock.Mock(), "anna", home=tmp_path))

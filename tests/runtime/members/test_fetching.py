@@ -34,7 +34,7 @@ from shoal.runtime.elastic.stages.stage_weights import parameter_sizes
 from shoal.runtime.elastic.stages.takeover import could_take_over
 from shoal.runtime.export.export import export, newest
 from shoal.runtime.loop.weights import Weights, WeightsUnavailable
-from shoal.runtime.members import fetching, hub_mirror, manifest
+from shoal.runtime.members import fetching, hub_mirror, manifest, packing, run_download
 from shoal.runtime.members.fitting import fitted
 from shoal.runtime.preparation import relocation
 from shoal.runtime.preparation.prepare import Prepared, prepare
@@ -127,7 +127,7 @@ class Pool:
     async def host(self, *overrides: str) -> Member:
         prepared = self.prepare(*overrides)
         self.prepared = prepared
-        manifest.pack(prepared, prepared.folder.root)
+        packing.pack(prepared, prepared.folder.root)
         folder = str(published.model_folder(prepared.job))
         job = prepared.job.model_copy(
             update={
@@ -143,7 +143,7 @@ class Pool:
         lobby = await self.run.peer(name)
         folder = self.root / name / "run"
         folder.mkdir(parents=True)
-        taken = await manifest.take(lobby.downloader, catalogue, "host", home=folder, **how)
+        taken = await run_download.download_run(lobby.downloader, catalogue, "host", home=folder, **how)
         manifest.keep(folder, taken.manifest, taken.held)
         return self.seated(lobby, taken.job, folder)
 
@@ -516,7 +516,7 @@ def test_a_member_with_a_partial_copy_can_host_the_run_again(pool: Pool) -> None
         joiner = await pool.join("joiner", host.catalogue)
         await joiner.fetch(2)
         pool.kill(host)
-        manifest.pack(replace(pool.prepared, job=joiner.job), folder := pool.root / "joiner" / "run")
+        packing.pack(replace(pool.prepared, job=joiner.job), folder := pool.root / "joiner" / "run")
         second = await pool.join("second", pool.seated(joiner.lobby, joiner.job, folder).catalogue)
         await second.fetch(2)
         assert_same_values(second, host, 2)

@@ -18,8 +18,10 @@ from shoal.core import loading
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import BadMessage, UserError
 from shoal.models.gpt import GPT
-from shoal.runtime.members.manifest import DownloadedRun, RunManifest, pack, shelf, take
+from shoal.runtime.members.manifest import RunManifest, shelf
+from shoal.runtime.members.packing import pack
 from shoal.runtime.members.published_files import name_of
+from shoal.runtime.members.run_download import DownloadedRun, download_run
 from shoal.runtime.preparation.prepare import Prepared, prepare
 from shoal.utils import commit
 from shoal.utils.installation import full_version
@@ -73,7 +75,7 @@ def hand_over(
         run.shelves[host.me]._held |= store._held
         guest = await run.peer("guest", "guest")
         try:
-            return await take(guest.downloader, catalogue, host.me, home=home, **how)
+            return await download_run(guest.downloader, catalogue, host.me, home=home, **how)
         finally:
             await run.close()
 

@@ -14,7 +14,7 @@ from shoal.core.state import checkpoint
 from shoal.data.shards import store
 from shoal.errors import Notice
 from shoal.runtime.members import cache_space, known_runs
-from shoal.runtime.members.manifest import DownloadedRun
+from shoal.runtime.members.run_download import DownloadedRun
 from shoal.runtime.members.shard_files import ShardFiles, corpus_of
 from shoal.runtime.preparation import relocation
 from shoal.runtime.preparation.prepare import Prepared

@@ -18,8 +18,8 @@ from shoal.runtime.members.joining import (
     prepare_rejoin,
     with_earlier_memory,
 )
-from shoal.runtime.members.manifest import pack
 from shoal.runtime.members.needs import needs_text
+from shoal.runtime.members.packing import pack
 from shoal.runtime.members.reachability import Reach, Relays
 from shoal.runtime.members.visit import register, relays_of
 from shoal.runtime.preparation import resuming

@@ -25,10 +25,10 @@ from shoal.job.paths import DATA_KEYS, MODEL_KEYS, absolute, paths_of, value_of
 from shoal.models.partial import Copy, complete, if_partial
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.loop.resume_checks import refuse_to_resume
-from shoal.runtime.members import known_runs, manifest
+from shoal.runtime.members import known_runs, manifest, packing
 from shoal.runtime.members.fitting import fitted
-from shoal.runtime.members.manifest import DownloadedRun, Progress
 from shoal.runtime.members.reachability import Reach
+from shoal.runtime.members.run_download import DownloadedRun, DownloadProgress
 from shoal.runtime.members.visit import (
     GuestConnection,
     JoinResult,
@@ -87,7 +87,7 @@ def download_run(
     label: str,
     home: Path,
     allowed: Collection[str],
-    progress: Progress,
+    progress: DownloadProgress,
     workers: int | None = None,
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
     data: Sequence[str] = (),
@@ -157,7 +157,7 @@ def prepare_rejoin(
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
     home: Path,
     allowed: Collection[str] = (),
-    progress: Progress = lambda done, total, label: None,
+    progress: DownloadProgress = lambda done, total, label: None,
     data: Sequence[str] = (),
     settings: Mapping[str, Any] | None = None,
     invitation: Invitation | None = None,
@@ -326,7 +326,7 @@ def _has_files(stored: Prepared) -> bool:
     if _lost_download(stored.job) or _partial_model(stored.job):
         return False
     try:
-        manifest.renew(stored, NetworkFolder(stored.folder.root).root)
+        packing.renew(stored, NetworkFolder(stored.folder.root).root)
     except (UserError, OSError):
         return False
     return True
@@ -412,7 +412,7 @@ def _started(prepared: Prepared, reach: Reach, downloaded: DownloadedRun | None 
     try:
         with folder.claimed():
             if downloaded is None:
-                manifest.renew(prepared, network.root)
+                packing.renew(prepared, network.root)
             skeleton = manifest.skeleton_in(downloaded.manifest if downloaded else manifest.stored_in(network.root))
             prepared = replace(prepared, job=relocation.store(prepared.job, folder, "open", skeleton=skeleton))
             if downloaded is not None:

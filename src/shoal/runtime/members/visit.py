@@ -13,8 +13,8 @@ from typing import Any, cast
 
 from shoal.errors import Notice, UserError
 from shoal.job import Job
-from shoal.runtime.members.manifest import DownloadedRun, Progress, take
 from shoal.runtime.members.reachability import RELAY_REMEDY, Reach
+from shoal.runtime.members.run_download import DownloadedRun, DownloadProgress, download_run
 from shoal.runtime.scripts.jobs import trains_all_weights
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.admission import AdmissionControl
@@ -195,11 +195,13 @@ class GuestConnection:
             problem = "the routers allow no direct path, and a run that trains all weights cannot use a public relay"
             raise UserError(problem, key=self._key, hint=RELAY_REMEDY)
 
-    async def take(self, home: Path, allowed: Collection[str], progress: Progress, **options: Any) -> JoinResult:
-        """Download the run from its members. Arguments and errors as for `manifest.take`."""
+    async def take(
+        self, home: Path, allowed: Collection[str], progress: DownloadProgress, **options: Any
+    ) -> JoinResult:
+        """Download the run from its members. Arguments and errors as for `download_run`."""
         catalogue = await self.catalogue()
         host = min(self._lobby.downloader.sources)
-        downloaded = await take(
+        downloaded = await download_run(
             self._lobby.downloader,
             catalogue,
             host,
@@ -224,7 +226,7 @@ class GuestConnection:
                 await self._wait(until)
         return until()
 
-    def _publishing(self, progress: Progress) -> Progress:
+    def _publishing(self, progress: DownloadProgress) -> DownloadProgress:
         """`progress`, which also tells the members how far the download has come."""
         meter = RateMeter()
         due = time.monotonic()
