@@ -1,10 +1,9 @@
 """The job file, ``job.toml``: model, data, optimizer and training strategies."""
 
 from shoal.job.data import Data
-from shoal.job.job import Job, dump, load, validate_options
+from shoal.job.job import Job, dump, load, template, validate_options
 from shoal.job.model import Model
 from shoal.job.tables import AUTO, Batch, Mix, Optim, Run, Schedule, Simulate
-from shoal.job.template import template
 
 __all__ = [
     "AUTO",

@@ -1,4 +1,4 @@
-"""The job's schema, loading and validation. Unknown keys are rejected; quantities carry units.
+"""The job's schema, loading, validation and template. Unknown keys are rejected; quantities carry units.
 
 Strategy options stay unvalidated in their table (`extra`) until a run is built (`Job.options`), so that loading a job
 never imports torch.
@@ -40,6 +40,10 @@ T = TypeVar("T", bound=BaseModel)
 
 FUSED_PASS_TOKENS = 4096
 """The least tokens of a default micro-batch under ``model.kernels = "fused"``."""
+_TEMPLATE_HEAD = """\
+What to train, how, and for how long. Every key is optional and is shown with its default.
+Quantities carry their unit: "15 s", "4 MiB". A commented-out key shows an example.
+Check the job with `shoal simulate job.toml`; run it with `shoal train job.toml`."""
 
 
 class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
@@ -322,3 +326,8 @@ def _name_problems(job: Job, seam: str, key: str, name: str) -> list[UserError]:
     except UserError as error:
         return [job.error(key, error.problem, hint=error.hint or "write package.module:name")]
     return []
+
+
+def template() -> str:
+    """The commented ``job.toml`` that ``shoal init`` writes, with every key, its meaning and its default."""
+    return schema.template(Job, head=_TEMPLATE_HEAD)

@@ -13,18 +13,23 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import cast
 
 from torch import Tensor
 
 from shoal.core.state import Block
-from shoal.core.world import Message, Peer, Task, World, patiently
-from shoal.errors import Late
-from shoal.mixing._round_messages import CONTRIBUTION, ROUND
+from shoal.core.world import Message, Payload, Peer, Task, World, patiently
+from shoal.errors import BadMessage, Late
 
 DEADLINE_S = 600.0
 """How long a replay waits for a contribution that counted in the recorded run."""
 HIDDEN = 0.9
 """Share of the overlapped time for which a round may stay open."""
+CONTRIBUTION = "learnt"
+ROUND = "round"
+"""Message kinds of a contribution and of a round's result."""
+MERGED = "merged"
+"""The codec name of a result that is sent merged, because the contributions together would be larger."""
 
 
 def grace(*, hidden_s: float, quorum_s: float, travel_s: float) -> float:
@@ -187,3 +192,42 @@ class BucketProgress:
     missed: bool = False  # a round has since closed without this worker
     requested_at: int = 0  # the highest step count at which a round is known to have been requested
     rounds: dict[int, Message] = field(default_factory=dict[int, Message])  # received but not yet applied
+
+
+def parse_round(message: Message) -> tuple[str, int, Sequence[int]]:
+    """Parse a round's result: the bucket name, the requester's step count and the indices of the counted workers."""
+    match message.tag.part:
+        case (str(name), int(steps), tuple(contributors), *_) if all(isinstance(k, int) for k in contributors):
+            return name, steps, cast(tuple[int, ...], contributors)
+        case part:
+            raise BadMessage(message.source, message.tag.step, f"{ROUND}: not readable: {part!r}")
+
+
+def counted(message: Message) -> Sequence[int]:
+    """Parse the step count of each counted worker from a round's result. Only elastic runs send these."""
+    match message.tag.part:
+        case (_, _, tuple(contributors), tuple(steps)) if len(contributors) == len(steps) and all(
+            isinstance(t, int) for t in steps
+        ):
+            return cast(tuple[int, ...], steps)
+        case part:
+            raise BadMessage(message.source, message.tag.step, f"{ROUND}: not readable: {part!r}")
+
+
+def join_contributions(contributions: Sequence[Message], codec: str) -> Payload:
+    """The body of an unmerged result: the tensors of all contributions, in order."""
+    tensors = tuple(tensor for message in contributions for tensor in message.body.tensors)
+    return Payload(tensors, sum(message.body.nbytes for message in contributions), codec)
+
+
+def split_contributions(message: Message, peers: Sequence[Peer]) -> list[Message]:
+    """The contributions in an unmerged result, each attributed to its worker among `peers`."""
+    body = message.body
+    indices = parse_round(message)[2]
+    size, rest = divmod(len(body.tensors), max(1, len(indices)))
+    if rest or not indices or not all(0 <= k < len(peers) for k in indices):
+        raise BadMessage(message.source, message.tag.step, f"{ROUND}: {len(body.tensors)} tensors of {len(indices)}")
+    return [
+        Message(peers[k], message.tag, Payload(body.tensors[n * size : (n + 1) * size], 0, body.codec))
+        for n, k in enumerate(indices)
+    ]

@@ -41,16 +41,21 @@ from shoal.mixing import diloco
 from shoal.mixing._encoding import BucketCodec, CodecName
 from shoal.mixing._merge import NUMBERS, Merge
 from shoal.mixing._protocol import Context, Traits
-from shoal.mixing._round_messages import (
+from shoal.mixing._rounds import (
     CONTRIBUTION,
     MERGED,
     ROUND,
+    BucketProgress,
+    LeadTracker,
+    Snapshot,
+    Syncer,
     counted,
+    grace,
     join_contributions,
     parse_round,
     split_contributions,
+    until,
 )
-from shoal.mixing._rounds import BucketProgress, LeadTracker, Snapshot, Syncer, grace, until
 from shoal.mixing.diloco import ANCHOR
 
 RESIDUAL = "decoupled-diloco.memory"

@@ -30,8 +30,7 @@ from shoal.models.partial import Copy, complete, manifest_in
 from shoal.models.trained import digests
 from shoal.planners import planning
 from shoal.runtime.elastic.stages.placement import Placement
-from shoal.runtime.elastic.stages.stage_weights import parameter_sizes
-from shoal.runtime.elastic.stages.takeover import could_take_over
+from shoal.runtime.elastic.stages.stage_weights import could_take_over, parameter_sizes
 from shoal.runtime.export.export import export, newest
 from shoal.runtime.loop.weights import Weights, WeightsUnavailable
 from shoal.runtime.members import fetching, hub_mirror, manifest, packing, run_download

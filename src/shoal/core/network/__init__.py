@@ -15,10 +15,9 @@ from collections.abc import Callable, Mapping
 from shoal.cluster import Cluster
 from shoal.core.network.adaptive import AdaptiveNetwork
 from shoal.core.network.fluid import FluidNetwork
-from shoal.core.network.interface import Network, Watcher
+from shoal.core.network.interface import Network, Watcher, ring_rounds
 from shoal.core.network.maxmin import fill
 from shoal.core.network.packets import PacketNetwork
-from shoal.core.network.ring import ring_rounds
 from shoal.core.network.underlay import underlay_of, ways
 
 __all__ = [

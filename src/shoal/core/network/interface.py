@@ -1,4 +1,4 @@
-"""The interface of all network models."""
+"""The interface of all network models, and the number of latencies in a ring all-reduce."""
 
 from __future__ import annotations
 
@@ -59,3 +59,11 @@ class Network(Protocol):
     def advance(self, now: float) -> list[int]:
         """Let time pass until `now`; returns the flows that have ended by then, in ascending order."""
         ...
+
+
+def ring_rounds(n: int) -> int:
+    """The sequential messages per peer in a ring of `n`: a reduce-scatter, then an all-gather.
+
+    Two peers swap the whole vector at once, which is as many bytes and the same sum.
+    """
+    return 1 if n == 2 else 2 * (n - 1)

@@ -1,7 +1,8 @@
 """Makes the replicas' states fit each other after a membership change, as their `Assignment` prescribes.
 
 If the next step needs every member, all wait for the transfers. With local steps the others train on until their next
-exchange, so a joiner starts at the step that they have reached.
+exchange, so a joiner starts at the step that they have reached: each of its senders tells it how far they have come,
+and it announces its first step to all members.
 
 **Failure during a step.** No bucket is updated before the `Gate` has checked the gradients of all buckets. After that
 check the step needs no more communication: the remaining buckets are updated, and the step counts. Before it nothing
@@ -10,10 +11,13 @@ has changed: the gradients are discarded, and the step's samples are drawn again
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from shoal.core.world import Peer, Task, World
+import torch
+
+from shoal.core.decisions import read, to_payload
+from shoal.core.world import Message, Payload, Peer, Tag, Task, World
 from shoal.mixing import mixing_of
 from shoal.runtime.elastic.layout import MemberContext
 from shoal.runtime.elastic.participant import Participant
@@ -22,7 +26,6 @@ from shoal.runtime.elastic.replicas.assignment import Assignment
 from shoal.runtime.elastic.replicas.bases import repair_steps
 from shoal.runtime.elastic.replicas.catch_up import CatchUp
 from shoal.runtime.elastic.replicas.final_model import FinalModel
-from shoal.runtime.elastic.replicas.late_joiners import first_step
 from shoal.runtime.elastic.replicas.lineage import Lineage
 from shoal.runtime.elastic.replicas.member_state import MemberState, RecoveryPlan
 from shoal.runtime.elastic.replicas.pending_transfers import PendingTransfers
@@ -32,6 +35,10 @@ from shoal.runtime.elastic.reports import MemberLinks
 from shoal.runtime.elastic.transfers import quickest
 from shoal.runtime.hooks.lora_phases import phases_of
 from shoal.runtime.step.state_transfer import ProgressText
+
+WHERE = "where"
+BEGINS = "begins"
+"""The kinds of the messages with a sender's current step, and with a joiner's first step."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -177,7 +184,7 @@ class Recovery:
         self._needs_all_at = since + period if mixing.traits.alone else ahead
         if ahead == since or not transition.plan.late or not world.numeric:
             return since
-        return await first_step(
+        return await _agree_on_first_step(
             world,
             transition.plan,
             self._receivers,
@@ -207,3 +214,55 @@ def _sends_compactly(transition: Transition) -> bool:
     options = transition.assignment.choice.options
     is_lossy = options is not None and options.get("codec", "none") != "none"
     return is_lossy and any(move.whole for move in transition.plan.transfers)
+
+
+async def _agree_on_first_step(
+    world: World,
+    recovery: RecoveryPlan,
+    receivers: Mapping[Peer, Task[None]],
+    *,
+    since: int,
+    latest: int,
+    current_step: Callable[[], int],
+    first_steps: dict[Peer, int],
+) -> int:
+    """This worker's first step, from `since` to `latest`. Only a joiner waits for it.
+
+    Args:
+        receivers: other member → a task that ends when it has its state.
+        first_steps: gets each joiner's first step as soon as that is known.
+    """
+
+    async def send_step(joiner: Peer) -> None:
+        await receivers[joiner]
+        await world.send(joiner, Tag(WHERE, since), _step_payload(current_step()))
+
+    async def receive_first_step(joiner: Peer) -> None:
+        first_steps[joiner] = _step_in(await world.recv(Tag(BEGINS, since), source=joiner))
+
+    for joiner in recovery.late:
+        if joiner != world.me:
+            world.spawn(receive_first_step(joiner), BEGINS)
+        if world.me in _senders_to(joiner, recovery):
+            world.spawn(send_step(joiner), WHERE)
+    if world.me not in recovery.late:
+        return since
+    steps = [_step_in(await world.recv(Tag(WHERE, since), source=sender)) for sender in _senders_to(world.me, recovery)]
+    first = max(since, min(latest, *steps))
+    first_steps[world.me] = first
+    for peer in world.peers:
+        if peer != world.me:
+            world.spawn(world.send(peer, Tag(BEGINS, since), _step_payload(first)), BEGINS)
+    return first
+
+
+def _senders_to(receiver: Peer, recovery: RecoveryPlan) -> list[Peer]:
+    return sorted({sender for move in recovery.transfers if move.to == receiver for sender in move.senders})
+
+
+def _step_payload(step: int) -> Payload:
+    return to_payload(torch.tensor([step]))
+
+
+def _step_in(message: Message) -> int:
+    return int(read(message, torch.zeros(1, dtype=torch.int64)))
