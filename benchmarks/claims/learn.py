@@ -35,6 +35,13 @@ ORDERS = 12
 Lesson = tuple[SearchGraph, np.ndarray]
 
 
+def weight_shapes(graph: SearchGraph, hidden: int) -> dict[str, tuple[int, ...]]:
+    """The shapes of the weights that `_tag_prior.logits` takes."""
+    inputs = {name: (getattr(graph, name).shape[1], hidden) for name in ("groups", "machines", "actions")}
+    square = ("own_group", "chain", "placed_on", "own_machine", "links", "holds", "members", "next")
+    return {**inputs, **dict.fromkeys(square, (hidden, hidden)), "out": (hidden,), "direct": (graph.actions.shape[1],)}
+
+
 def lessons(seed: int) -> list[Lesson]:
     """The states along the greedy way down a problem's tree, each with the probabilities that its actions deserve."""
     tree = Tree(problem(seed), Options())
@@ -57,7 +64,7 @@ def tag() -> None:
     held_out = round(VALIDATION_SHARE * len(taught))
     validation = [lesson for own in taught[:held_out] for lesson in own]
     training = [lesson for own in taught[held_out:] for lesson in own]
-    shapes = _tag_prior.weight_shapes(training[0][0], HIDDEN)
+    shapes = weight_shapes(training[0][0], HIDDEN)
     weights = {name: torch.randn(shape, dtype=torch.float64) / (2 * shape[0] ** 0.5) for name, shape in shapes.items()}
     optimizer = torch.optim.AdamW([weight.requires_grad_() for weight in weights.values()], lr=1e-2, weight_decay=0.05)
 

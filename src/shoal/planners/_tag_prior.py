@@ -45,15 +45,8 @@ class SearchGraph(NamedTuple):
     members: Array
 
 
-def weight_shapes(graph: SearchGraph, hidden: int) -> dict[str, tuple[int, ...]]:
-    """The weights that `logits` takes."""
-    inputs = {name: (getattr(graph, name).shape[1], hidden) for name in ("groups", "machines", "actions")}
-    square = ("own_group", "chain", "placed_on", "own_machine", "links", "holds", "members", "next")
-    return {**inputs, **dict.fromkeys(square, (hidden, hidden)), "out": (hidden,), "direct": (graph.actions.shape[1],)}
-
-
 def logits(graph: SearchGraph, weights: Mapping[str, Array]) -> Array:
-    """Of each action."""
+    """The logit of each action."""
     groups = _relu(graph.groups @ weights["groups"])
     machines = _relu(graph.machines @ weights["machines"])
     for _ in range(ROUNDS):

@@ -387,12 +387,6 @@ def refuse_replaced_private_data(job: Job, folder: RunFolder) -> None:
     raise UserError(problem, key="--data", hint=hint)
 
 
-def last_ended(runs: Path, name: str) -> RunFolder | None:
-    """The run of this name whose summary was written last."""
-    ended = [folder for folder in RunFolder.newest_first(runs, name) if folder.summary.is_file()]
-    return max(ended, key=lambda folder: folder.summary.stat().st_mtime_ns, default=None)
-
-
 def interrupted_step(before: RunFolder) -> int:
     """The step of the newest checkpoint if the run ended without a summary (its machine went down or its launcher was
     killed); otherwise 0."""
