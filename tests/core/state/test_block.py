@@ -222,7 +222,7 @@ def test_a_gradient_with_a_graph_is_refused() -> None:
 
 
 def test_writing_while_passes_may_read_is_a_race() -> None:
-    """Lesson 4: autograd does not see writes through the block, so the block itself watches."""
+    """Autograd does not see writes through the block, so the block itself watches."""
     model = nn.Linear(2, 1)
     (block, _) = blocks = blocks_of(model)
     watch = Watch(blocks)
@@ -300,7 +300,7 @@ def test_padding_stays_zero() -> None:
 
 
 def test_each_block_is_one_base_tensor() -> None:
-    """Lesson 2: a version counter per block, which every kind of write advances."""
+    """A block then has one version counter, which every kind of write advances."""
     model = Heads()
     blocks = blocks_of(model, sgd, bucket_bytes=1)
     assert len({block.x.untyped_storage().data_ptr() for block in blocks}) == len(blocks)

@@ -67,7 +67,7 @@ def test_short_gradients_are_left_alone() -> None:
 
 
 def test_nobody_passes_before_the_last_has_come() -> None:
-    """Lesson 12."""
+    """Clipping needs the norm of all blocks, so the gate answers only after the last has asked."""
     answers, _ = ask(blocks_with([1.0, 2.0, 3.0]), clip=1.0)
     assert [at for _, at in answers] == [2, 2, 2]
 
@@ -78,7 +78,7 @@ def test_without_a_reason_nobody_waits() -> None:
 
 
 def test_the_order_of_asking_does_not_change_a_bit() -> None:
-    """Lesson 3: squares are added in the order of blocks."""
+    """Squares are added in the order of blocks."""
     gradients = [1e8, 1.0, 1e-8, 3.0, 1e4]
     scales = {
         ask(blocks_with(gradients), order=order, clip=0.1)[0][0][0] for order in ([0, 1, 2, 3, 4], [4, 2, 0, 3, 1])

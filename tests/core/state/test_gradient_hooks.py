@@ -60,7 +60,7 @@ def test_unused_parameters_are_flushed_in_block_order() -> None:
 
 
 def test_a_parameter_used_twice_is_heard_once() -> None:
-    """Lesson 13: when both gradients are in."""
+    """Its block is ready once, when both gradients have been accumulated."""
     model = layers(1)
     blocks = blocks_of(model)
     assert step(Watch(blocks), blocks, lambda _: model[0](model[0](torch.ones(1, 2))).sum()) == ["block-0"]
@@ -68,7 +68,7 @@ def test_a_parameter_used_twice_is_heard_once() -> None:
 
 @pytest.mark.parametrize("reentrant", [False, True])
 def test_activation_checkpointing_works_or_is_refused(reentrant: bool) -> None:
-    """Lesson 13: under reentrant checkpointing a shared parameter's hook fires once per segment, too early."""
+    """Under reentrant checkpointing a shared parameter's hook fires once per segment, too early."""
     model = layers(1)
     blocks = blocks_of(model)
     watch = Watch(blocks)
