@@ -93,9 +93,11 @@ def probe(
     here = place()
     server = context.with_resource(fork_server()) if here is None else None
     if lab and (cluster is None or here is not None):
-        problem, hint = ("there is no cluster to emulate", "add --cluster FILE")
+        problem = "there is no cluster to emulate"
+        hint = "add --cluster FILE"
         if here is not None:
-            problem, hint = "cannot be used when RANK and WORLD_SIZE are set", "leave it out"
+            problem = "cannot be used when RANK and WORLD_SIZE are set"
+            hint = "leave it out"
         raise UserError(problem, key="--lab", hint=hint)
     from shoal.analysis.probe import Settings
     from shoal.utils.units import byte_count
@@ -181,7 +183,8 @@ def _measure(
     peers = list((named if named and not here else local(here.size if here else workers or gpus() or 1)).peers)
     kinds, numbers = _devices(peers, named)
     together = int(as_torchrun(os.environ).get("LOCAL_WORLD_SIZE", "1")) if here else len(peers)
-    threads, names = threads_each([Slot.here(n) for n in range(together)]), _names(peers, named)
+    threads = threads_each([Slot.here(n) for n in range(together)])
+    names = _names(peers, named)
     if here is None:
         return measure(
             peers,

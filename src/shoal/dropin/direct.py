@@ -20,7 +20,7 @@ import torch
 
 from shoal.core.decisions import decide_at_leader
 from shoal.core.state import Block
-from shoal.core.state.lending import lent
+from shoal.core.state.wrapped_blocks import wrapped_parameters
 from shoal.core.world import Peer, Tag, World
 from shoal.dropin.background import CALL_ORDER_HINT, Background
 from shoal.errors import Late, PeerLost, ShoalError, UserError
@@ -71,7 +71,7 @@ def choose_route(background: Background, machines: Mapping[Peer, int], optimizer
         "backend": engines.backend_for(world.device),
         "gpu": gpu and gpu.card,
         "port_range": bool(os.environ.get(PORT_RANGE)),
-        "other_wrappers": len(lent) > 0,
+        "other_wrappers": len(wrapped_parameters) > 0,
     }
     return Route(**background.call(decide_at_leader(world, world.peers, Tag("route"), mine, decide)))
 

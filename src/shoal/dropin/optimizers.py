@@ -9,8 +9,8 @@ from torch import distributed, nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from shoal.core.state.lending import lent
 from shoal.core.state.sharing import refuse_shared
+from shoal.core.state.wrapped_blocks import wrapped_parameters
 from shoal.errors import UserError
 
 Places = dict[str, tuple[int, int]]
@@ -98,11 +98,11 @@ def places_of(module: nn.Module, optimizers: Sequence[Optimizer]) -> Places:
             raise outside_the_model(optimizer, held[0][1])
         for k, p in held:
             name = names.get(id(p))
-            if name is None or lent.get(p) == id(optimizer):
+            if name is None or wrapped_parameters.get(p) == id(optimizer):
                 continue
             if name in found:
                 raise UserError(f"two optimizers hold parameter {name!r}", hint="give each parameter to one of them")
-            if p in lent:
+            if p in wrapped_parameters:
                 hint = "leave it to one of the optimizers, or close() the other wrapper first"
                 raise UserError(f"parameter {name!r} is trained by another DecentralizedDataParallel", hint=hint)
             if p.is_complex() and p.requires_grad:

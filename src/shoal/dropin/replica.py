@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.core.state import Block, Gate, plan_blocks
-from shoal.core.state.lending import lent
+from shoal.core.state.wrapped_blocks import wrapped_parameters
 from shoal.core.world import Owners, Tag
 from shoal.dropin import direct, start
 from shoal.dropin.background import Background
@@ -77,7 +77,7 @@ class Replica:
         machines = background.call(start.islands(world, machine_name()))
         choice.check_topology(world.peers, machines)
         if init_sync:  # except for parameters that another wrapper trains
-            start.spread(background, {name: t for name, t in _tensors_of(model).items() if t not in lent})
+            start.spread(background, {name: t for name, t in _tensors_of(model).items() if t not in wrapped_parameters})
         self._synced = {name for name, _ in model.named_parameters()}
         self._owners = Owners(world.members.epoch, world.peers, island=machines)
         sums = self._direct_sums(automatic_at)

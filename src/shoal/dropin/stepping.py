@@ -31,7 +31,7 @@ from torch.autograd.graph import Node
 from torch.utils.hooks import RemovableHandle
 
 from shoal.core.state import Block, Watch
-from shoal.core.state.lending import gather, lent, scatter
+from shoal.core.state.wrapped_blocks import gather, scatter, wrapped_parameters
 from shoal.dropin.background import Background
 from shoal.dropin.direct import DirectSum
 from shoal.dropin.island import Island
@@ -108,7 +108,7 @@ class Stepping:
         self._parameters = [p for block in self.blocks for p in block.params]
         self._ids = set(map(id, self._parameters))
         self._watch, self._writes = Watch(self._carried), Writes(self.blocks)
-        lent.update(dict.fromkeys(self._parameters, id(self.optimizer)))
+        wrapped_parameters.update(dict.fromkeys(self._parameters, id(self.optimizer)))
         if self.direct is not None:
             self.direct.add([block for _, block in more])
 
@@ -128,7 +128,9 @@ class Stepping:
     def new_parameters(self) -> list[torch.nn.Parameter]:
         """The optimizer's trainable parameters that no wrapper trains, because they were unfrozen or added."""
         return [
-            p for p in parameters_of(self.optimizer) if p.requires_grad and id(p) not in self._ids and p not in lent
+            p
+            for p in parameters_of(self.optimizer)
+            if p.requires_grad and id(p) not in self._ids and p not in wrapped_parameters
         ]
 
     def extend(self, more: Numbered) -> None:
@@ -145,7 +147,7 @@ class Stepping:
         self._hooks.clear()
         self._missed.close()
         for p in self._parameters:
-            lent.pop(p, None)
+            wrapped_parameters.pop(p, None)
         self._parameters = []
         self.steps.remove(self)
         self.use_ring()

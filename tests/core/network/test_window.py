@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shoal.core.network.window import FIRST, Window
+from shoal.core.network.window import INITIAL_WINDOW, Window
 
 TRIP = 0.1
 
@@ -68,4 +68,4 @@ def test_a_rest_halves_it_for_every_time_out_but_never_below_the_first() -> None
     window.rested(0.61)
     assert window.size == 25.0
     window.rested(100.0)
-    assert window.size == FIRST
+    assert window.size == INITIAL_WINDOW

@@ -5,7 +5,7 @@ from shoal.core.state.construction import make_blocks
 from shoal.core.state.gate import Gate
 from shoal.core.state.gradient_hooks import Watch
 from shoal.core.state.layout import plan_blocks
-from shoal.core.state.lending import LentBlock, ShardBlock
 from shoal.core.state.team import Team
+from shoal.core.state.wrapped_blocks import LentBlock, ShardBlock
 
 __all__ = ["Block", "Gate", "LentBlock", "ShardBlock", "Team", "Watch", "make_blocks", "plan_blocks"]

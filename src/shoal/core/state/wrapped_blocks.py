@@ -20,8 +20,8 @@ from shoal.core.world import Owners
 from shoal.errors import UserError
 from shoal.utils.tensors import held
 
-lent = WeakTensorKeyDictionary()
-"""The parameters of all open wrappers; no other wrapper may train them."""
+wrapped_parameters = WeakTensorKeyDictionary()
+"""Each parameter of an open wrapper → the id of its optimizer. No other wrapper may train it."""
 
 _views: WeakKeyDictionary[Block, tuple[Tensor, list[Tensor]]] = WeakKeyDictionary()
 
@@ -97,7 +97,7 @@ class LentBlock(Block):
     def give_back(self) -> None:
         """Let another wrapper train the parameters."""
         for p in self.params:
-            lent.pop(p, None)
+            wrapped_parameters.pop(p, None)
 
     def check_lent(self) -> None:
         """Check that the parameters are still in the bucket's memory.
