@@ -256,22 +256,17 @@ def _devices(peers: list[str], named: Cluster | None) -> tuple[dict[str, str], d
 
 @contextmanager
 def _shown(as_json: bool, *, leads: bool) -> Iterator[Callable[[Progress], None]]:
-    """Progress as JSON lines, as a bar on a terminal, or as plain lines."""
+    """Progress as JSON lines, as a status line on a terminal, or as plain lines."""
     from shoal.utils.console import Console
+    from shoal.utils.waiting import waiting
 
-    console = Console()
     if not leads:
         yield lambda at: None
     elif as_json:
         yield lambda at: echo(json.dumps({"kind": "progress", **asdict(at)}))
-    elif console.is_terminal:
-        from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
-        from rich.progress import Progress as Bar
-
-        columns = (BarColumn(), MofNCompleteColumn(), TimeElapsedColumn(), TextColumn("{task.description}"))
-        with Bar(*columns, console=console, transient=True) as bar:
-            task = bar.add_task("starting", total=None)
-            yield lambda at: bar.update(task, completed=at.done, total=at.total, description=at.text)
+    elif Console().is_terminal:
+        with waiting("starting", silent=False) as tell:
+            yield lambda at: tell(at.done, at.total, at.text)
     else:
         yield lambda at: echo(f"{at.done}/{at.total}  {at.text}")
 
