@@ -263,7 +263,7 @@ def _sysctl(text: str) -> tuple[str, str]:
 
 
 def _show(found: Lab) -> None:
-    from shoal.utils.units import show_bandwidth, show_bytes, show_seconds
+    from shoal.utils.units import show_bandwidth, show_bytes, show_latency
 
     told = found.status()
     echo(f"lab {found.name!r}: up for {told['seconds']:.0f} s, {found.priority} priority")
@@ -272,9 +272,9 @@ def _show(found: Lab) -> None:
         moved = f"{show_bytes(host['sent_bytes'])} sent, {show_bytes(host['received_bytes'])} received"
         echo(f"  {host['name']:<16} {processes}, {moved}")
     for way in told["ways"]:
-        figures = f"{show_bandwidth(way['bandwidth_bytes_per_s'])}, {show_seconds(way['latency_s'])}"
+        figures = f"{show_bandwidth(way['bandwidth_bytes_per_s'])}, {show_latency(way['latency_s'])}"
         if way["jitter_s"]:
-            figures += f" ± {show_seconds(way['jitter_s'])}"
+            figures += f" ± {show_latency(way['jitter_s'])}"
         if way["loss"]:
             figures += f", {way['loss']:.2%} lost"
         state = "" if way["up"] else "  CUT"

@@ -17,7 +17,7 @@ from shoal.utils.units import (
     PRICE_PER_HOUR,
     SECONDS,
     show_bandwidth,
-    show_seconds,
+    show_latency,
 )
 
 MOST_ROWS = 64
@@ -100,7 +100,7 @@ def _cell(cluster: Cluster, hosts: Sequence[str], others: Sequence[str]) -> str:
     if isinstance(links, Links) and (found := links.find(*pair)):
         rule, places = found
         marks = " *" * rule.shared + " ~" * (pair[0] != pair[1] and rule is links.between and places not in links.rules)
-    return f"{show_bandwidth(link.bandwidth_bytes_per_s)} {show_seconds(link.latency_s)}{marks}"
+    return f"{show_bandwidth(link.bandwidth_bytes_per_s)} {show_latency(link.latency_s)}{marks}"
 
 
 def _rule(rule: Rule) -> dict[str, Any]:

@@ -298,8 +298,8 @@ def share(raw: object) -> float:
 show_bandwidth = BANDWIDTH.show
 """``12_500_000.0`` → ``"100 Mbps"``."""
 
-show_seconds = SECONDS.show
-"""``0.02`` → ``"20 ms"``."""
+show_latency = SECONDS.show
+"""``0.15`` → ``"150 ms"``, as a cluster file has it. Any other duration is shown by `shoal.utils.text.clock`."""
 
 show_flops = FLOPS.show
 """``1e13`` → ``"10 TFLOP/s"``."""

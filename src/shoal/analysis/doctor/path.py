@@ -26,7 +26,7 @@ from shoal.analysis.doctor.protocol import (
 from shoal.errors import UserError
 from shoal.runtime.worlds import process_addresses
 from shoal.utils.installation import full_version, is_same_version
-from shoal.utils.units import show_bandwidth, show_bytes, show_seconds
+from shoal.utils.units import show_bandwidth, show_bytes, show_latency
 
 PINGS = 10
 SMALL, LARGE = 1 << 10, 1 << 16
@@ -100,8 +100,8 @@ class _Test:
         async for finding in self._greet():
             yield finding
         trips, offset = await self._ping()
-        yield ok("path", f"{self._to} answers: round trip {show_seconds(min(trips))} minimum, "
-                         f"{show_seconds(statistics.median(trips))} median")  # fmt: skip
+        yield ok("path", f"{self._to} answers: round trip {show_latency(min(trips))} minimum, "
+                         f"{show_latency(statistics.median(trips))} median")  # fmt: skip
         yield judge_clocks(offset, min(trips))
         yield await self._reverse_path()
         stuck = await self._packets()

@@ -17,7 +17,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.simulation.jobs.simulate import jitter
 from shoal.simulation.jobs.steady_state import measured_steps
-from shoal.utils.units import show_bandwidth, show_seconds
+from shoal.utils.units import show_bandwidth, show_latency
 
 BANDWIDTHS = tuple(bits / 8 for bits in (10e6, 30e6, 100e6, 300e6, 1e9, 3e9, 10e9))
 LATENCIES = (0.1e-3, 1e-3, 5e-3, 20e-3, 80e-3)
@@ -90,7 +90,7 @@ def crossover(
     compared = [*((choice, plan_of(job, cluster, plan, choice)) for choice in central), *known]
     for latency in latencies:
         for bandwidth in bandwidths:
-            next_one = f"{show_seconds(latency)}, {show_bandwidth(bandwidth)}"
+            next_one = f"{show_latency(latency)}, {show_bandwidth(bandwidth)}"
             progress(len(cells), len(latencies) * len(bandwidths), next_one)
             there = relinked(cluster, latency, bandwidth)
             work = Workload.of(job, there, plan)

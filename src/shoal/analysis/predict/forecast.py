@@ -37,7 +37,7 @@ from shoal.job import AUTO, Job
 from shoal.planners import planning
 from shoal.planners._fusion import with_measured_gain
 from shoal.simulation.jobs.steady_state import LONGEST, rhythm, rhythm_of
-from shoal.utils.units import show_seconds
+from shoal.utils.text import clock
 
 Objective = Literal["time", "dollars"]
 Progress = Callable[[int, int, str], None]
@@ -292,7 +292,7 @@ class _Collector:
     def _so_far(self) -> str:
         exact = [each for each in self.made.values() if each.choice.exact]
         best = min(exact, key=lambda each: each.step_s, default=None)
-        return "" if best is None else f"; so far {best.choice} is fastest, {show_seconds(best.step_s)} a step"
+        return "" if best is None else f"; so far {best.choice} is fastest, {clock(best.step_s)} a step"
 
 
 def _best_first(asked: Sequence[Choice]) -> list[int]:

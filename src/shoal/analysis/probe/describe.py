@@ -19,7 +19,8 @@ from shoal.cluster import Cluster, Device, Host, Island, Links, Rule
 from shoal.cluster.islands import find_islands
 from shoal.cluster.links import fastest
 from shoal.utils.schema import comment
-from shoal.utils.units import show_bandwidth, show_bytes, show_flops, show_seconds
+from shoal.utils.text import clock
+from shoal.utils.units import show_bandwidth, show_bytes, show_flops, show_latency
 
 CLEARLY = 0.1
 """A pair of hosts that differs by more than this share (and by more than its own spread) gets a rule of its own."""
@@ -202,7 +203,7 @@ def _head(cluster: Cluster, survey: Survey, when: str) -> str:
     kept = [host for host in cluster.hosts if host not in survey.hosts]
     lines = [
         f"Measured by shoal probe on {when}: {_count(len(survey.devices), 'device')} on"
-        f" {_count(len(survey.hosts), 'host')}, in {show_seconds(rounded(survey.seconds))},"
+        f" {_count(len(survey.hosts), 'host')}, in {clock(survey.seconds)},"
         f" with {show_bytes(survey.nbytes)} of traffic.",
         "Latencies are half the median round trip. Bandwidths are payload rates, about 5 % below the wire rate, each"
         " measured alone: contention between pairs and packet loss were not measured.",
@@ -265,7 +266,7 @@ def _of_links(src: str, dst: str, cluster: Cluster, survey: Survey) -> str:
     parts = [
         f"{show_bandwidth(rounded(min(rates)))} to {show_bandwidth(rounded(max(rates)))}"
         f" ±{max(way.bandwidth.spread for way in ways):.1%}",
-        f"{show_seconds(rounded(min(trips)))} to {show_seconds(rounded(max(trips)))}",
+        f"{show_latency(rounded(min(trips)))} to {show_latency(rounded(max(trips)))}",
         f"{len(ways)} of {len(pairs)} directions measured",
     ]
     if unsure:

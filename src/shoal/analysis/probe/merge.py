@@ -12,7 +12,7 @@ from shoal.cluster import Cluster, Device, Host, Links, Rule
 from shoal.cluster.islands import find_islands
 from shoal.cluster.links import fastest
 from shoal.errors import UserError
-from shoal.utils.units import show_bandwidth, show_flops, show_seconds
+from shoal.utils.units import show_bandwidth, show_flops, show_latency
 
 NOTICED = 0.05
 """Relative changes below this, or below the measurement's spread, are not reported."""
@@ -181,6 +181,6 @@ def _of_links(old: Cluster, survey: Survey) -> Iterator[Change]:
             yield Change(what=f"{a} → {b} bandwidth", before=shown[0], after=shown[1], share=rate)
         late = now.latency_s - was.latency_s
         if abs(late) > max(NOTICED * was.latency_s, NOTICED_S):
-            shown = [show_seconds(rule.latency_s) for rule in (was, now)]
+            shown = [show_latency(rule.latency_s) for rule in (was, now)]
             share = late / was.latency_s if was.latency_s else None
             yield Change(what=f"{a} → {b} latency", before=shown[0], after=shown[1], share=share)

@@ -11,7 +11,7 @@ from shoal.analysis.profiled import Rank
 from shoal.analysis.report.tables import LEAST, cause_table, layer_table
 from shoal.utils import text
 from shoal.utils.text import Table, clock, plural
-from shoal.utils.units import show_seconds, show_share
+from shoal.utils.units import show_share
 
 SHOWN = 3
 """Pieces of advice, and waits per worker, that are listed."""
@@ -124,7 +124,7 @@ def rank_lines(ranks: Sequence[Rank]) -> list[str]:
     if len(ranks) > 1 and not all(rank.distributed for rank in ranks):
         lines.append("the traces show neither ranks nor communication, so they may be of separate runs")
     elif len(ranks) > 1 and _own(slow) > (1.0 + NOTABLE) * min(map(_own, ranks)):
-        lines.append(f"{slow.name} is busy longest, {_duration(_own(slow))} a step: the others wait for it")
+        lines.append(f"{slow.name} is busy longest, {clock(_own(slow))} a step: the others wait for it")
     for kind, remark in REMARKS.items():
         share = max(rank.spent[kind] / rank.step_s for rank in ranks)
         if share > NOTABLE:
@@ -137,7 +137,7 @@ def rank_lines(ranks: Sequence[Rank]) -> list[str]:
             else "no operator runs: Python, or waiting"
         )
         lines.append(f"{idle:.0%} of a step {what}")
-    longest = [f"  {_duration(seconds)}  {name[:80]}" for name, seconds in slow.longest]
+    longest = [f"  {clock(seconds)}  {name[:80]}" for name, seconds in slow.longest]
     return [
         text.printable(line)
         for line in (*lines, *[""] * bool(lines[-1]), f"longest in a step of {slow.name}:", *longest)
@@ -147,7 +147,7 @@ def rank_lines(ranks: Sequence[Rank]) -> list[str]:
 def _row(rank: Rank) -> list[str]:
     steps = str(rank.steps or "all") + (f" in {rank.recordings} recordings" if rank.recordings > 1 else "")
     shares = [f"{seconds / rank.step_s:.0%}" for seconds in (*rank.spent.values(), rank.unknown_s, rank.idle_s)]
-    return [rank.name, steps, _duration(rank.step_s), *shares]
+    return [rank.name, steps, clock(rank.step_s), *shares]
 
 
 def slowest(ranks: Sequence[Rank]) -> Rank:
@@ -162,7 +162,3 @@ def ranks_json(ranks: Sequence[Rank]) -> dict[str, Any]:
 def _own(rank: Rank) -> float:
     """The rank's busy time per step, without communication."""
     return rank.unknown_s + sum(seconds for kind, seconds in rank.spent.items() if kind != "talking")
-
-
-def _duration(seconds: float) -> str:
-    return show_seconds(float(f"{seconds:.3g}"))

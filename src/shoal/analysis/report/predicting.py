@@ -14,7 +14,7 @@ from shoal.core.plan import Plan
 from shoal.job import AUTO, Job
 from shoal.planners.planning import loses_time
 from shoal.utils import text, toml
-from shoal.utils.units import show_bandwidth, show_seconds
+from shoal.utils.units import show_bandwidth, show_latency
 
 WINS = 1.05
 """A decentralised algorithm wins from this speed-up on; predictions cannot resolve less."""
@@ -215,7 +215,7 @@ def crossover_lines(chart: Crossover) -> list[str]:
             f"{cell.gain:.2f}{letters[cell.best] if cell.gain >= WINS else ' '}{'' if cell.sharp else '~'}"
             for cell in cells
         ]
-        rows.append((show_seconds(latency), *marks))
+        rows.append((show_latency(latency), *marks))
     named = [f"{letter} {choice}" for choice, letter in letters.items()]
     return [
         "step time of all-reduce (the faster of ring and direct) ÷ that of the best decentralised one, by formula",

@@ -12,8 +12,8 @@ from shoal.analysis.report.measured import Measured
 from shoal.analysis.steps import WARMUP
 from shoal.runtime.processes.log_reader import UNKNOWN
 from shoal.utils.console import Console
-from shoal.utils.text import Table, plural
-from shoal.utils.units import show_bytes, show_seconds, show_share
+from shoal.utils.text import Table, clock, plural
+from shoal.utils.units import show_bytes, show_share
 
 WORKERS_SHOWN = 8
 KEYS_SHOWN = 12
@@ -102,7 +102,7 @@ def _slowest(run: Figures) -> Iterator[tuple[str, str]]:
             middle = statistics.median(seconds.values())
             above = seconds[peer] / middle - 1 if middle else 0.0
             if above > APART:
-                yield text, f"{peer}, {show_seconds(seconds[peer])}, {above:.0%} above the median"
+                yield text, f"{peer}, {clock(seconds[peer])}, {above:.0%} above the median"
 
 
 def _workers(a: Mapping[str, Worker], b: Mapping[str, Worker]) -> Iterator[Row]:
@@ -158,7 +158,7 @@ def _show(value: float | None, unit: str) -> str:
         return "–"
     match unit:
         case "s":
-            return show_seconds(value) if value else "0 s"
+            return clock(value)
         case "B":
             return show_bytes(value)
         case "nats":

@@ -11,12 +11,11 @@ from shoal.cluster.cluster import OTHER_BELOW
 from shoal.runtime.elastic.decision import Role
 from shoal.runtime.preparation.holding import QUANTISED
 from shoal.utils.text import clock, plural, size
-from shoal.utils.units import show_seconds
 
 CAVEAT = "predicted from published card speeds, not measured; without downloads, joins and evaluations"
 ASSUMED = (
     f"assumed: bitsandbytes, {MAIN_BYTES / 1e9:g} GB of free main memory, a bus of {OTHER_BELOW[1] / 1e9:g} GB/s,"
-    f" and {show_seconds(LAUNCH_S)} to launch a kernel"
+    f" and {clock(LAUNCH_S)} to launch a kernel"
 )
 
 
@@ -69,7 +68,7 @@ def _more_text(card: str, worths: Mapping[int, float]) -> str:
 def _member_text(member: Member) -> str:
     if member.step_s is None or member.single_s is None:
         return f"{member.card}: cannot hold the whole model"
-    times = f"{show_seconds(member.step_s)} for a step alone, {show_seconds(member.single_s)} for one sample"
+    times = f"{clock(member.step_s)} for a step alone, {clock(member.single_s)} for one sample"
     return f"{member.card}: {times}" + (", with offloading" if member.offloads else "")
 
 

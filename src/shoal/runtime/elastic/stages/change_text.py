@@ -10,7 +10,7 @@ from shoal.runtime.elastic.lapses import Intervals, lapses_per_s
 from shoal.runtime.elastic.stages.placement import Placement, layers_of
 from shoal.runtime.elastic.stages.repricing import changed_links
 from shoal.runtime.elastic.stages.stage_links import BANDWIDTH_ERROR
-from shoal.utils.units import show_seconds
+from shoal.utils.units import show_latency
 
 
 def describe(before: Placement, after: Placement) -> str:
@@ -42,7 +42,7 @@ def _link_change(before: Placement, after: Placement) -> str:
     old = megabits(before, ends)
     new = megabits(after, ends)
     if max(old, new) <= BANDWIDTH_ERROR * min(old, new):
-        return f"{link} now has a latency of {show_seconds(after.cluster.link(*ends).latency_s)}"
+        return f"{link} now has a latency of {show_latency(after.cluster.link(*ends).latency_s)}"
     return f"{link} now carries {new:.3g} Mbit/s instead of {old:.3g}"
 
 
