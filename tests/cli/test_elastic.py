@@ -30,7 +30,7 @@ def test_the_invitation_is_printed_again_when_the_router_has_opened_a_port(tmp_p
 
     def known_at(*places: str) -> None:
         network.show(View(me=peer_name("host", KEY), address=str(Address(KEY, places)), at=time.time(), doing={}))
-        notifier._renew_invitation(notifier._invitation) if notifier._invitation else notifier._invite(3600)
+        notifier._renew_invitation(notifier._invitation) if notifier._invitation else notifier._invite()
 
     known_at("192.168.1.5:4433")
     known_at("192.168.1.5:4433", "10.0.0.2:4433")

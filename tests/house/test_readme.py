@@ -122,6 +122,7 @@ ELSEWHERE = {
     "shoal expel NAME": f"{JOINING}::test_who_is_expelled_is_told_why_and_let_in_no_more",
     "shoal organisers --reserve": ORGANISERS,
     "shoal organisers --add NAME": ORGANISERS,
+    'shoal join INVITATION --upload-limit "5 Mbps"': "cli/test_upload_limit.py::test_a_member_keeps_to_its_limit",
     "shoal doctor": DOCTOR,
     "shoal doctor --train": "gpu/test_recovery.py::test_doctor_trains_and_its_report_names_nothing_personal",
     "shoal doctor my-job/job.toml": DOCTOR,

@@ -50,6 +50,7 @@ def finetune(
     address: str | None = None,
     relays: str | Sequence[str] = (),
     invite_for: str | None = None,
+    upload_limit: str | None = None,
     serve: bool = False,
     workers: int | None = None,
     memory: str | None = None,
@@ -86,7 +87,13 @@ def finetune(
 
     _check_callback(callback, wait=wait)
     placement = placement_of(
-        host=host, name=name, port=port, address=address, relays=_texts(relays), invite_for=invite_for
+        host=host,
+        name=name,
+        port=port,
+        address=address,
+        relays=_texts(relays),
+        invite_for=invite_for,
+        upload_limit=upload_limit,
     )
     resources = _resources(workers, memory, threads, device)
     _overrides(settings)  # refuses a wrong value before anything is copied
@@ -138,6 +145,7 @@ def pretrain(
     address: str | None = None,
     relays: str | Sequence[str] = (),
     invite_for: str | None = None,
+    upload_limit: str | None = None,
     serve: bool = False,
     workers: int | None = None,
     memory: str | None = None,
@@ -165,7 +173,13 @@ def pretrain(
 
     _check_callback(callback, wait=wait)
     placement = placement_of(
-        host=host, name=name, port=port, address=address, relays=_texts(relays), invite_for=invite_for
+        host=host,
+        name=name,
+        port=port,
+        address=address,
+        relays=_texts(relays),
+        invite_for=invite_for,
+        upload_limit=upload_limit,
     )
     resources = _resources(workers, memory, threads, device)
     overrides = _overrides(settings)
@@ -209,6 +223,7 @@ def start(
     address: str | None = None,
     relays: str | Sequence[str] = (),
     invite_for: str | None = None,
+    upload_limit: str | None = None,
     serve: bool = False,
     workers: int | None = None,
     memory: str | None = None,
@@ -231,7 +246,13 @@ def start(
     spec = LaunchSpec(
         source=JobSource(path=Path(job), recipe=recipe, cluster=None if cluster is None else Path(cluster)),
         placement=placement_of(
-            host=host, name=name, port=port, address=address, relays=_texts(relays), invite_for=invite_for
+            host=host,
+            name=name,
+            port=port,
+            address=address,
+            relays=_texts(relays),
+            invite_for=invite_for,
+            upload_limit=upload_limit,
         ),
         resources=_resources(workers, memory, threads, device),
         overrides=_overrides(settings),
@@ -254,6 +275,7 @@ def join(
     name: str | None = None,
     port: int | None = None,
     address: str | None = None,
+    upload_limit: str | None = None,
     serve: bool = False,
     workers: int | None = None,
     memory: str | None = None,
@@ -287,7 +309,7 @@ def join(
             prefetch=prefetch,
             keep_for=keep_for,
         ),
-        placement=Elastic(name=name, port=port, address=address),
+        placement=Elastic(name=name, port=port, address=address, upload_limit=upload_limit),
         resources=_resources(workers, memory, threads, device),
         serve=serve,
         runs=Path(runs),

@@ -26,6 +26,7 @@ from shoal.cli.options import (
     Serve,
     Steps,
     Threads,
+    UploadLimit,
 )
 from shoal.launcher.spec import RUNS, FinetuneSource, LaunchSpec, ResourceOptions, placement_of
 
@@ -92,6 +93,7 @@ def finetune(
     address: Address = None,
     name: Name = None,
     invite_for: InviteFor = None,
+    upload_limit: UploadLimit = None,
     serve: Serve = False,
     workers: LocalWorkers = None,
     memory: Memory = None,
@@ -121,7 +123,15 @@ def finetune(
     )
     spec = LaunchSpec(
         source=source,
-        placement=placement_of(host=host, relays=relays, port=port, address=address, name=name, invite_for=invite_for),
+        placement=placement_of(
+            host=host,
+            relays=relays,
+            port=port,
+            address=address,
+            name=name,
+            invite_for=invite_for,
+            upload_limit=upload_limit,
+        ),
         resources=ResourceOptions(workers=workers, memory=memory, threads=threads, device=device),
         overrides=tuple(overrides or ()),
         steps=steps,

@@ -28,6 +28,7 @@ from shoal.cli.options import (
     Serve,
     Steps,
     Threads,
+    UploadLimit,
 )
 from shoal.errors import UserError
 from shoal.launcher.spec import (
@@ -92,6 +93,7 @@ def host(
     port: Port = None,
     address: Address = None,
     relays: Relays = None,
+    upload_limit: UploadLimit = None,
     runs: Runs = RUNS,
     as_json: JsonLines = False,
 ) -> None:
@@ -102,7 +104,15 @@ def host(
     """
     spec = LaunchSpec(
         source=JobSource(path=job, recipe=recipe),
-        placement=placement_of(host=True, name=name, port=port, address=address, relays=relays, invite_for=invite_for),
+        placement=placement_of(
+            host=True,
+            name=name,
+            port=port,
+            address=address,
+            relays=relays,
+            invite_for=invite_for,
+            upload_limit=upload_limit,
+        ),
         resources=ResourceOptions(workers=workers, memory=memory, threads=threads, device=device),
         overrides=tuple(overrides or ()),
         steps=steps,
@@ -154,6 +164,7 @@ def join(
     name: Name = None,
     port: Port = None,
     address: Address = None,
+    upload_limit: UploadLimit = None,
     runs: Runs = RUNS,
     as_json: JsonLines = False,
 ) -> None:
@@ -176,7 +187,7 @@ def join(
     )
     spec = LaunchSpec(
         source=source,
-        placement=Elastic(name=name, port=port, address=address),
+        placement=Elastic(name=name, port=port, address=address, upload_limit=upload_limit),
         resources=ResourceOptions(workers=workers, memory=memory, threads=threads, device=device),
         serve=serve,
         runs=runs,

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from shoal.cli.options import Address, AsJson, Device, LocalWorkers, Memory, Name, Relays, Runs, Threads
+from shoal.cli.options import Address, AsJson, Device, LocalWorkers, Memory, Name, Relays, Runs, Threads, UploadLimit
 from shoal.errors import UserError
 from shoal.launcher.spec import LAST_PORT, RUNS, Elastic, JoinSource, LaunchSpec, ResourceOptions
 from shoal.launcher.terminal import Terminal
@@ -54,6 +54,7 @@ def lend(
     threads: Threads = None,
     device: Device = None,
     name: Name = None,
+    upload_limit: UploadLimit = None,
     runs: Runs = RUNS,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON lines, also those of each run.")] = False,
 ) -> None:
@@ -64,7 +65,7 @@ def lend(
     """
     spec = LaunchSpec(
         source=JoinSource(invitation=" ".join(invitation), allow=tuple(allow or ())),
-        placement=Elastic(name=name),
+        placement=Elastic(name=name, upload_limit=upload_limit),
         resources=ResourceOptions(workers=workers, memory=memory, threads=threads, device=device),
         runs=runs,
     )

@@ -126,6 +126,14 @@ Address = Annotated[
     str | None,
     typer.Option("--address", help="Public host name or IP address of that port, if it cannot be detected."),
 ]
+UploadLimit = Annotated[
+    str | None,
+    typer.Option(
+        "--upload-limit",
+        metavar="RATE",
+        help='The most that this machine sends, such as "5 Mbps". A run remembers it; `none` lifts it.',
+    ),
+]
 InviteFor = Annotated[
     str | None,
     typer.Option("--invite-for", metavar="TIME", help=f"How long the invitation is valid (default: {INVITE_FOR})."),

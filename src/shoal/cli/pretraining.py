@@ -28,6 +28,7 @@ from shoal.cli.options import (
     Threads,
     Tokens,
     Uplink,
+    UploadLimit,
 )
 from shoal.launcher.spec import RUNS, UPLINK, LaunchSpec, PretrainSource, ResourceOptions, placement_of
 
@@ -85,6 +86,7 @@ def pretrain(
     address: Address = None,
     name: Name = None,
     invite_for: InviteFor = None,
+    upload_limit: UploadLimit = None,
     serve: Serve = False,
     workers: LocalWorkers = None,
     memory: Memory = None,
@@ -115,7 +117,15 @@ def pretrain(
     )
     spec = LaunchSpec(
         source=source,
-        placement=placement_of(host=host, relays=relays, port=port, address=address, name=name, invite_for=invite_for),
+        placement=placement_of(
+            host=host,
+            relays=relays,
+            port=port,
+            address=address,
+            name=name,
+            invite_for=invite_for,
+            upload_limit=upload_limit,
+        ),
         resources=ResourceOptions(workers=workers, memory=memory, threads=threads, device=device),
         overrides=tuple(overrides or ()),
         steps=steps,

@@ -15,12 +15,15 @@ from shoal.errors import UserError
 from shoal.runtime.members.local_network import PUBLIC_RELAY
 from shoal.utils import limits
 from shoal.utils.system import command_line
-from shoal.utils.units import byte_count, parse_option, seconds
+from shoal.utils.units import bandwidth, byte_count, parse_option, seconds
 
 RUNS = Path("runs")
 INVITE_FOR = "24h"
 KEEP_FOR = "24h"
 UPLINK = "20 Mbps"
+NO_LIMIT = "none"
+LEAST_UPLOAD = "250 kbps"
+"""The heartbeats and status messages of a large group need a good part of this."""
 LAST_PORT = 65535
 _URL_SCHEMES = ("https://", "http://")
 
@@ -164,10 +167,17 @@ class Elastic:
     relays: tuple[str, ...] = ()
     invite_for: str = INVITE_FOR
     reserved: bool = False
+    upload_limit: str | None = None
 
     def __post_init__(self) -> None:
         _check_count("--port", self.port, LAST_PORT)
         parse_option("--invite-for", self.invite_for, seconds)
+        _upload_bytes_per_s(self.upload_limit)
+
+    @property
+    def upload_bytes_per_s(self) -> float | None:
+        """As in `Reach`."""
+        return _upload_bytes_per_s(self.upload_limit)
 
     @property
     def invite_for_s(self) -> float:
@@ -181,7 +191,12 @@ class Elastic:
     def words(self) -> list[str]:
         """The options of ``shoal finetune`` that differ from their defaults."""
         return option_words(
-            relay=self.relays, port=self.port, address=self.address, name=self.name, invite_for=self.given_validity
+            relay=self.relays,
+            port=self.port,
+            address=self.address,
+            name=self.name,
+            invite_for=self.given_validity,
+            upload_limit=self.upload_limit,
         )
 
     @property
@@ -328,6 +343,7 @@ def placement_of(
     address: str | None = None,
     relays: Sequence[str] | None = None,
     invite_for: str | None = None,
+    upload_limit: str | None = None,
 ) -> Local | Elastic:
     """The placement of a run that is hosted only if the user asks for it.
 
@@ -335,7 +351,14 @@ def placement_of(
         UserError: an option is invalid, or has no use without `host`.
     """
     validity = INVITE_FOR if invite_for is None else invite_for
-    elastic = Elastic(name=name, port=port, address=address, relays=tuple(relays or ()), invite_for=validity)
+    elastic = Elastic(
+        name=name,
+        port=port,
+        address=address,
+        relays=tuple(relays or ()),
+        invite_for=validity,
+        upload_limit=upload_limit,
+    )
     if not host and (words := elastic.words()):
         raise _needs_host(words[0])
     return elastic if host else Local()
@@ -347,6 +370,18 @@ def _needs_host(flag: str) -> UserError:
 
 def _duration_s(flag: str, text: str | None) -> float:
     return 0.0 if text in (None, "0") else parse_option(flag, text, seconds)
+
+
+def _upload_bytes_per_s(text: str | None) -> float | None:
+    if text is None:
+        return None
+    if text == NO_LIMIT:
+        return 0.0
+    limit = parse_option("--upload-limit", text, bandwidth)
+    if limit < bandwidth(LEAST_UPLOAD):
+        hint = f'write at least "{LEAST_UPLOAD}", or {NO_LIMIT}'
+        raise UserError("too little to stay in a run", key="--upload-limit", value=text, hint=hint)
+    return limit
 
 
 def _check_count(flag: str, value: object, most: int) -> None:

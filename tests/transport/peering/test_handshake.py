@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import ctypes
 import itertools
 from types import ModuleType, SimpleNamespace
@@ -13,7 +12,6 @@ import pytest
 from shoal.transport.peering import engine
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.connection import PIECE_BYTES, Rate, pieces
-from shoal.transport.peering.forwarding import RateLimiter
 from shoal.transport.peering.handshake import Calls, Hello, PeerStatus
 
 A, B = bytes(32), b"\1" * 32
@@ -95,16 +93,6 @@ def test_a_rate_forgets() -> None:
         rate.add(1000, second)
     assert rate.get(99.0) == pytest.approx(1000, rel=0.15)
     assert rate.get(130.0) < 5
-
-
-def test_what_is_forwarded_keeps_to_its_limit() -> None:
-    async def test(pace: RateLimiter) -> float:
-        began = asyncio.get_running_loop().time()
-        await asyncio.gather(*(pace.spend(1000) for _ in range(5)))
-        return asyncio.get_running_loop().time() - began
-
-    assert asyncio.run(test(RateLimiter(50_000))) >= 0.1
-    assert asyncio.run(test(RateLimiter(None))) < 0.1
 
 
 def binding(write: Any) -> ModuleType:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from shoal.api.sharing.loop import SharedLoop
@@ -25,6 +26,7 @@ def share(
     port: int | None = None,
     address: str | None = None,
     relays: str | Sequence[str] = (),
+    upload_limit: str | None = None,
 ) -> Any:
     """Let friends who run the same script join its training, and leave it, at any time.
 
@@ -35,15 +37,17 @@ def share(
         steps, scheduler: of a plain loop.
         first_step: the steps that a plain loop has done before it resumes.
         invitation: joins that run instead of hosting one. By default it is read from ``SHOAL_INVITATION``.
-        name, port, address, relays: as the options of ``shoal host``. A friend ignores all but `name`, since it runs
-            the same line.
+        name, port, address, relays, upload_limit: as the options of ``shoal host``. A friend ignores `port`, `address`
+            and `relays`, since it runs the same line.
 
     Raises:
         UserError: the script cannot be shared. A script that differs from the host's is refused when training begins.
     """
     text = invitation or os.environ.get(INVITATION) or None
     relays = (relays,) if isinstance(relays, str) else tuple(relays)
-    placement = Elastic(name=name) if text else Elastic(name=name, port=port, address=address, relays=relays)
+    placement = Elastic(name=name, upload_limit=upload_limit)
+    if not text:
+        placement = replace(placement, port=port, address=address, relays=relays)
     options = ShareOptions(invitation=text and str(Invitation.find(text)), placement=placement)
     if hasattr(trainer_or_model, "get_batch_samples"):
         from shoal.api.sharing.trainer import share_trainer

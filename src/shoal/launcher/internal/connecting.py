@@ -30,7 +30,12 @@ RELAYED_S = 5.0
 def reach_of(placement: Elastic) -> tuple[Reach, Invitation | None]:
     """The connection options, and the line of ``shoal relay`` if one was given."""
     words = " ".join(relay for relay in placement.relays if relay not in placement.relay_urls)
-    reach = Reach(port=placement.port, address=placement.address, relays=placement.relay_urls)
+    reach = Reach(
+        port=placement.port,
+        address=placement.address,
+        relays=placement.relay_urls,
+        upload_bytes_per_s=placement.upload_bytes_per_s,
+    )
     try:
         return reach, Invitation.find(words) if words else None
     except UserError as error:

@@ -37,6 +37,7 @@ from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils.progress import Tell
 from shoal.utils.transfer_rate import RateMeter
+from shoal.utils.units import show_bandwidth
 
 
 def host(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
@@ -122,7 +123,7 @@ def _prepare_member(
         emit(Note(reply_text(reply, REPLY_WAIT_S), {"kind": "reply", "invitation": str(reply)}))
         emit(Phase("waiting for a member to dial this machine"))
 
-    reach = Reach(port=placement.port, address=placement.address).settled()
+    reach = connecting.reach_of(placement)[0].settled()
     settings: dict[str, Any] = {"run.serve": spec.serve, "run.prefetch": source.prefetch}
     if source.min_members is not None:
         settings["data.min_members"] = source.min_members
@@ -172,6 +173,9 @@ def in_open_run(
 
     def attempt(recorder: Recorder, prepared: Prepared, server: ForkServer | None) -> Ending:
         network = NetworkFolder(prepared.folder.root)
+        if limit := Reach.stored(network.reach).upload_bytes_per_s:
+            text = f"this machine uploads at most {show_bandwidth(limit)} in this run; --upload-limit none lifts that"
+            recorder.note(text, {"kind": "upload_limit", "bytes_per_s": limit})
         if _continues_alone(prepared) and network.contacts():
             recorder.note("no other member answers: continuing alone, and merging with members that appear")
             if network.is_host and network.former_members():

@@ -9,7 +9,7 @@ from shoal.cluster.cards import named_cards, uplink_of
 from shoal.errors import UserError
 from shoal.launcher.events import Emit, Note, phase
 from shoal.launcher.internal.finetuning import as_overrides, with_written_job
-from shoal.launcher.spec import Elastic, LaunchSpec, PretrainSource
+from shoal.launcher.spec import Elastic, LaunchSpec, Placement, PretrainSource
 from shoal.runtime.preparation.pretraining.choice import choose
 from shoal.runtime.preparation.pretraining.dial import dial_of
 from shoal.utils.text import plural, roughly
@@ -28,8 +28,9 @@ def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
     if len(given := [flag for flag, value in lengths.items() if value is not None]) > 1:
         raise UserError(f"{given[0]} sets the length already", key=given[1], hint="leave one of them out")
     cards = named_cards(source.cards, key="--card")
+    uplink = _slowest_uplink(source, spec.placement)
     if cards:
-        step_time = Predicted(cards, uplink_of(source.uplink))
+        step_time = Predicted(cards, uplink_of(uplink))
     else:
         step_time = step_time_here(spec.resources.threads, spec.resources.workers)
     values = {
@@ -52,8 +53,14 @@ def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
         spec = replace(spec, placement=replace(spec.placement, reserved=True))
     spec = with_written_job(spec, choice.settings, emit, command="pretrain", dry_run=source.dry_run)
     if choice.seconds is not None:
-        machines = f"{plural(len(cards), 'card')} with uplinks of {source.uplink}" if cards else "this machine"
+        machines = f"{plural(len(cards), 'card')} with uplinks of {uplink}" if cards else "this machine"
         basis = "predicted from published speeds" if isinstance(step_time, Predicted) else "from a trial step"
         text = f"expected time: {roughly(choice.seconds)} on {machines}, {basis}"
         emit(Note(text, {"kind": "expected", "seconds": choice.seconds, "cards": [card.name for card in cards]}))
     return spec
+
+
+def _slowest_uplink(source: PretrainSource, placement: Placement) -> str:
+    if isinstance(placement, Elastic) and placement.upload_limit and placement.upload_bytes_per_s:
+        return min(source.uplink, placement.upload_limit, key=uplink_of)
+    return source.uplink

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import json
+import mmap
 import socket
 import time
 import warnings
@@ -20,6 +21,7 @@ from shoal.transport.peering import engine
 from shoal.transport.peering.address import Address, is_name, is_public, joined
 from shoal.transport.peering.invitation import Invitation
 from shoal.transport.peering.resolving import look_up
+from shoal.transport.peering.upload_limit import CLOCK_BYTES, UploadLimit
 from shoal.utils import system
 from shoal.utils.files import write_whole
 
@@ -27,6 +29,8 @@ RELAY_S = 15.0
 """How long the public relays have to answer."""
 RELEASE_S = 5.0
 """How long iroh may take to free the port of a closed endpoint."""
+UPLOAD_CLOCK = "upload-clock"
+"""The file beside the stored options through which a machine's workers share its upload limit."""
 RELAY_REMEDY = "one of you can forward a UDP port (--port, --address), or run `shoal relay` on a server"
 
 
@@ -40,12 +44,14 @@ class Reach:
         address: the public name or IP address that forwards `port` to this machine, if it cannot be discovered.
         relays: URLs of iroh's own relays, or `PUBLIC_RELAY`.
         usual: the port to prefer without `port`, if the run has none yet.
+        upload_bytes_per_s: the limit for the whole machine. 0 is no limit, and None keeps that of the run.
     """
 
     port: int | None = None
     address: str | None = None
     relays: tuple[str, ...] = ()
     usual: int | None = None
+    upload_bytes_per_s: float | None = None
 
     def __post_init__(self) -> None:
         if self.address is not None and self.port is None:
@@ -58,12 +64,20 @@ class Reach:
         fields: dict[str, Any] = {}
         with suppress(FileNotFoundError):
             fields = json.loads(path.read_bytes())
-        relays = tuple(fields.get("relays", ()))
-        return cls(port=fields.get("port"), address=fields.get("address"), relays=relays, usual=fields.get("usual"))
+        return cls(
+            port=fields.get("port"),
+            address=fields.get("address"),
+            relays=tuple(fields.get("relays", ())),
+            usual=fields.get("usual"),
+            upload_bytes_per_s=fields.get("upload_bytes_per_s"),
+        )
 
     def note(self, path: Path) -> None:
         """Store the options for the workers, completed as by `settled`."""
-        write_whole(path, json.dumps(asdict(self.settled(path))))
+        settled = self.settled(path)
+        if settled.upload_bytes_per_s:
+            write_whole(path.with_name(UPLOAD_CLOCK), bytes(CLOCK_BYTES))
+        write_whole(path, json.dumps(asdict(settled)))
 
     def settled(self, path: Path | None = None, *, probe: bool = False) -> Reach:
         """These options with a free default port, and with a URL for `PUBLIC_RELAY`.
@@ -85,7 +99,8 @@ class Reach:
             nearest = _public_relay((*relays, *before.relays))
             relays = [nearest if relay == PUBLIC_RELAY or engine.is_public_relay(relay) else relay for relay in relays]
         usual = before.usual or self.usual or _free_port()
-        chosen = replace(self, relays=tuple(dict.fromkeys(relays)), usual=usual)
+        limit = before.upload_bytes_per_s if self.upload_bytes_per_s is None else self.upload_bytes_per_s
+        chosen = replace(self, relays=tuple(dict.fromkeys(relays)), usual=usual, upload_bytes_per_s=limit)
         if self.port in (None, before.port):
             return replace(chosen, port=before.port, address=self.address or before.address)
         return chosen
@@ -162,7 +177,12 @@ def links(path: Path, number: int) -> dict[str, Any]:
         UserError: the address cannot be resolved.
     """
     reach = Reach.stored(path)
-    return {**reach.listening(number), "relays": reach.relays}
+    options = {**reach.listening(number), "relays": reach.relays}
+    if reach.upload_bytes_per_s:
+        with path.with_name(UPLOAD_CLOCK).open("r+b") as file:
+            clock = memoryview(mmap.mmap(file.fileno(), CLOCK_BYTES))
+        options["upload_limit"] = UploadLimit(reach.upload_bytes_per_s, clock)
+    return options
 
 
 def _public_relay(earlier: Sequence[str]) -> str:

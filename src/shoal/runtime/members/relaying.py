@@ -30,6 +30,7 @@ from shoal.transport.peering.invitation import Contact, Invitation, RunCredentia
 from shoal.transport.peering.keys import machine_secret, peer_name, public_key, worker_secret
 from shoal.transport.peering.lobby import Lobby
 from shoal.transport.peering.relay import Relay
+from shoal.transport.peering.upload_limit import UploadLimit
 from shoal.utils import system
 from shoal.utils.signals import StopSignals
 
@@ -96,7 +97,8 @@ class RelayServer:
         self._main = self._admission(network)
         earlier = [] if network.joined else [network.charter]  # signed the lines of earlier versions
         self._relay = Relay(self._main, [self._issuer, *earlier], self._register)
-        self._links = Endpoint(self._me, secret, self._relay, note=say, forwards=limit, **links(network.reach, 0))
+        options = links(network.reach, 0) | {"upload_limit": None if limit is None else UploadLimit(limit)}
+        self._links = Endpoint(self._me, secret, self._relay, note=say, **options)
         self._runs: dict[AdmissionControl, Lobby] = {}
         self._starting = set[asyncio.Task[None]]()
 

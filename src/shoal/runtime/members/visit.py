@@ -25,6 +25,7 @@ from shoal.transport.peering.engine import is_public_relay
 from shoal.transport.peering.invitation import MOST_PLACES, Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import config_folder, key_part, machine_secret, peer_name, public_key, worker_secret
 from shoal.transport.peering.lobby import Lobby
+from shoal.transport.peering.upload_limit import UploadLimit
 from shoal.utils import system
 from shoal.utils.pieces import Artifact
 from shoal.utils.transfer_rate import RateMeter
@@ -111,7 +112,10 @@ class GuestConnection:
         listening = reach.listening() if reach is not None and reach.is_reachable else {}
         self._reply = reply if listening and not relays else None
         self._has_settled = False
-        self._links = Endpoint(self._admission.me, secret, self._admission, relays=relays, **listening)
+        limit = UploadLimit(reach.upload_bytes_per_s) if reach is not None and reach.upload_bytes_per_s else None
+        self._links = Endpoint(
+            self._admission.me, secret, self._admission, relays=relays, upload_limit=limit, **listening
+        )
         self._lobby = Lobby(self._links, self._admission, ArtifactStore())
 
     async def __aenter__(self) -> GuestConnection:

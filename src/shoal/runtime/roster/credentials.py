@@ -3,7 +3,7 @@
     runs/NAME-open/1/network/
       charter          the run's secret, which proves membership
       invitations      name and expiry of each invitation created here
-      reach.json       port, address and relays: see `shoal.runtime.members.reachability`
+      reach.json  upload-clock   port, address, relays and upload limit: see `shoal.runtime.members.reachability`
       contacts.json    last known addresses of members and relays, including former ones
       dial             contacts from newer invitations, which the running workers are to dial
       joined           present if this machine's workers last entered a run in progress, absent if they began alone

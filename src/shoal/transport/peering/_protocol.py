@@ -36,6 +36,17 @@ class Way:
 
 
 @dataclass(frozen=True, slots=True)
+class Traffic:
+    """Bytes of whole packets, as an internet provider counts them."""
+
+    sent_bytes: int = 0
+    received_bytes: int = 0
+
+    def __add__(self, other: Traffic) -> Traffic:
+        return Traffic(self.sent_bytes + other.sent_bytes, self.received_bytes + other.received_bytes)
+
+
+@dataclass(frozen=True, slots=True)
 class Admitted:
     """The key is admitted, under the name `peer`."""
 

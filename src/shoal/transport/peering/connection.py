@@ -12,9 +12,11 @@ from shoal.core.world import Tag
 from shoal.transport import URGENT, Frame, Limits, Malformed, OnFrame
 from shoal.transport.frame import pack, view
 from shoal.transport.outbox import Outbox
+from shoal.transport.peering._protocol import Traffic
 from shoal.transport.peering.engine import BYE, MALFORMED, reason, said
 from shoal.transport.peering.handshake import Agreed
 from shoal.transport.peering.striping import StripedStream
+from shoal.transport.peering.upload_limit import UploadLimit
 from shoal.transport.peering.widening import SideConnections
 from shoal.transport.reader import Reader
 
@@ -31,6 +33,7 @@ _WIDTH = "link/width"
 """An urgent frame of this kind says on how many connections the bulk lane continues when its streams end."""
 _MOST_ANNOUNCED = 1000
 _BULK_BYTES = 16 * 1024  # shorter writes fit into any congestion window
+_HEADER_BYTES = 42  # of Ethernet, IPv4 and UDP
 CLOSED = "its connection closed"
 
 
@@ -136,7 +139,15 @@ class _BulkLane(_Lane):
             await self._of.send(Frame(Tag(_WIDTH, width)), URGENT)
             streams = await sides.open_streams(width, max(width, self._fewest_streams))
             await self._strands.write_to(streams, spread=width > 1)
-        await self._strands.write(piece)
+        if (limit := self._of.upload_limit) is None:
+            await self._strands.write(piece)
+        else:
+            await limit.write(self._strands.write, piece)
+
+    async def _receive(self, into: memoryview) -> int:
+        if (limit := self._of.upload_limit) is not None:
+            await limit.await_credit()
+        return await super()._receive(into)
 
     async def _after_streams(self) -> None:
         if (width := await self.announced.get()) is None:
@@ -152,6 +163,7 @@ class Connection:
     Args:
         heard: called with the number of bytes of each read.
         dial_side: as `dial` for `SideConnections`.
+        upload_limit: holds back all frames but the urgent ones.
     """
 
     def __init__(
@@ -163,11 +175,14 @@ class Connection:
         on_end: OnEnd,
         heard: Callable[[int], None],
         dial_side: Callable[[str], Awaitable[Any]],
+        upload_limit: UploadLimit | None = None,
     ) -> None:
         loop = asyncio.get_running_loop()
         self.peer, self.key, self.status, self.engine, self.now = it.peer, it.key, it.status, it.engine, loop.time
         self.sent, self.received = Rate(self.now()), Rate(self.now())
         self._on_frame, self._on_end, self._heard, self._limits = on_frame, on_end, heard, limits
+        self.upload_limit = upload_limit
+        self._counted = Traffic()
         self._loss = LossMeter()
         self._last_loss: float | None = None
         self._loss_at = -math.inf
@@ -182,6 +197,15 @@ class Connection:
     @property
     def received_packets(self) -> int:
         return self.engine.stats().udp_rx_datagrams
+
+    def new_traffic(self) -> Traffic:
+        """Since the last call."""
+        counters = [connection.stats() for connection in self.sides.connections()]
+        sent = sum(each.udp_tx_bytes + _HEADER_BYTES * each.udp_tx_datagrams for each in counters)
+        received = sum(each.udp_rx_bytes + _HEADER_BYTES * each.udp_rx_datagrams for each in counters)
+        before = self._counted
+        self._counted = Traffic(sent, received)
+        return Traffic(max(0, sent - before.sent_bytes), max(0, received - before.received_bytes))
 
     def loss(self) -> float | None:
         """See `Way.loss`."""

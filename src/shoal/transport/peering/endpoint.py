@@ -19,7 +19,7 @@ from shoal.core.world import Peer
 from shoal.errors import PeerLost
 from shoal.transport import LIMITS, Frame, Limits, OnFrame, OnLost
 from shoal.transport.peering import echo, engine
-from shoal.transport.peering._protocol import Door, OnMet, Way
+from shoal.transport.peering._protocol import Door, OnMet, Traffic, Way
 from shoal.transport.peering.accepting import Acceptor
 from shoal.transport.peering.address import MOST_PLACES, Address, can_be_reached, is_name, is_public, split
 from shoal.transport.peering.connection import Connection
@@ -27,9 +27,12 @@ from shoal.transport.peering.dialing import Dialer, Sought
 from shoal.transport.peering.engine import BYE, FORGOTTEN, REPLACED
 from shoal.transport.peering.forwarding import Forwarding, Tunnel
 from shoal.transport.peering.handshake import Agreed, Calls
+from shoal.transport.peering.upload_limit import UploadLimit
 
 MOST_SEEN = 4
 """How many of this peer's externally observed endpoints are remembered."""
+RECONCILE_S = 0.25
+"""How often an upload limit learns what the connections have really sent."""
 _NEVER = "is not connected"
 
 
@@ -43,7 +46,7 @@ class Endpoint:
         outside: ``HOST:PORT`` of port forwardings to `listen` that cannot be discovered.
         note: logs a line about each refused client.
         limits: bounds on the allocation for one received frame.
-        forwards: limit on all traffic forwarded for others, in bytes/s; None for no limit.
+        upload_limit: on all that is sent, including what is forwarded for others.
         introductions_only: a dial fails unless its connection leaves the public relay.
     """
 
@@ -58,14 +61,17 @@ class Endpoint:
         outside: Sequence[str] = (),
         note: Callable[[str], None] = lambda line: None,
         limits: Limits = LIMITS,
-        forwards: float | None = None,
+        upload_limit: UploadLimit | None = None,
         introductions_only: bool = False,
     ) -> None:
         self.me = me
         self._secret, self._door, self._listen, self._relays = secret, door, listen, relays
         self._outside = outside
         self._introductions_only = introductions_only
-        self._note, self._limits, self._forwards = note, limits, forwards
+        self._note = note
+        self._limits = limits
+        self._upload_limit = upload_limit
+        self._traffic = Traffic()
         self._sought: dict[Peer, tuple[Sought, asyncio.Task[None]]] = {}
         self._connections: dict[Peer, Connection] = {}
         self._serving: dict[Peer, asyncio.Task[None]] = {}
@@ -93,7 +99,9 @@ class Endpoint:
             if not is_name(place):
                 await self._engine.add_external_addr(place)
         at = next(at for at in self._engine.bound_sockets() if not at.startswith("["))
-        self._forwarding = Forwarding(at, self._holder, self._tunnel_gone, self._forwards)
+        self._forwarding = Forwarding(at, self._holder, self._tunnel_gone, self._upload_limit)
+        if self._upload_limit is not None:
+            self._keep(self._reconcile(self._upload_limit), "count the upload")
         calls = Calls(self._key)
         self._calling = Dialer(
             self._engine,
@@ -191,6 +199,12 @@ class Endpoint:
             received_bytes_per_s=connection.received.get(now),
         )
 
+    def traffic(self) -> Traffic:
+        """Of all connections so far."""
+        for connection in self._connections.values():
+            self._add_traffic(connection)
+        return self._traffic
+
     async def close(self, grace: float) -> None:
         """See `Links.close`. iroh's own threads sleep until the process ends."""
         if not hasattr(self, "_engine"):
@@ -233,6 +247,7 @@ class Endpoint:
             on_end=self._ended,
             heard=partial(self._count, it.peer),
             dial_side=partial(self._dial_side, it.key),
+            upload_limit=self._upload_limit,
         )
         self._serving[it.peer] = self._keep(self._forwarding.serve(connection), f"forward for {it.peer}")
         if (through := self.way(it.peer).through) is not None:
@@ -252,11 +267,25 @@ class Endpoint:
     def _drop(self, connection: Connection, why: str) -> None:
         self._why[connection.peer] = why
         self._count(connection.peer, connection.received_packets)
+        self._add_traffic(connection)
         del self._connections[connection.peer]
         self._serving.pop(connection.peer).cancel()
         self._keep(connection.ended(), "end a connection")
         if connection.peer in self._sought:
             self._sought[connection.peer][0].news.set()
+
+    def _add_traffic(self, connection: Connection) -> None:
+        """The packets in a tunnel count for the connection to its forwarder."""
+        traffic = connection.new_traffic()
+        tunnels = self._forwarding.tunnels
+        path = engine.path(connection.engine) if tunnels else None
+        if path is None or path.remote_addr not in tunnels:
+            self._traffic += traffic
+
+    async def _reconcile(self, limit: UploadLimit) -> None:
+        while True:
+            await asyncio.sleep(RECONCILE_S)
+            limit.reconcile(self.traffic().sent_bytes)
 
     def _check_own_address(self, through: Peer) -> None:
         """Ask a forwarder: the direct path may have failed because this peer's public address has changed."""

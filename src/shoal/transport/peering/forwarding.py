@@ -24,6 +24,7 @@ from typing import Any, Protocol
 from shoal.core.world import Peer
 from shoal.transport.peering.address import KEY_BYTES, split
 from shoal.transport.peering.engine import iroh
+from shoal.transport.peering.upload_limit import UploadLimit
 
 MOST_TUNNELS, MOST_EACH = 64, 8
 """Tunnels that a member forwards in total and per client. `MOST_TUNNELS` also limits its own tunnel ends."""
@@ -155,24 +156,11 @@ class Tunnel:
             await asyncio.sleep(left)
 
 
-class RateLimiter:
-    """Limits throughput to `bytes_per_s`; None for no limit."""
-
-    def __init__(self, bytes_per_s: float | None) -> None:
-        self._rate, self._free_at = bytes_per_s, 0.0
-
-    async def spend(self, nbytes: int) -> None:
-        if self._rate is not None:
-            now = asyncio.get_running_loop().time()
-            self._free_at = max(self._free_at, now) + nbytes / self._rate
-            await asyncio.sleep(self._free_at - now)
-
-
 class Forwarding:
     """Requests tunnels from other peers and forwards for them.
 
     Args:
-        limit: total forwarding rate in bytes/s; None for no limit.
+        limit: applies to what is forwarded for others.
         engine_at: the local iroh endpoint.
         member: looks up a connection by the remote key.
         on_gone: called when one of this peer's own tunnels has ended.
@@ -183,9 +171,9 @@ class Forwarding:
         engine_at: str,
         member: Callable[[bytes], Member | None],
         on_gone: Callable[[Tunnel], None],
-        limit: float | None = None,
+        limit: UploadLimit | None = None,
     ) -> None:
-        self._pace = RateLimiter(limit)
+        self._limit = limit
         self.tunnels: dict[str, Tunnel] = {}
         """This peer's tunnel ends, by their local endpoints."""
         self._engine_at, self._member, self._on_gone = engine_at, member, on_gone
@@ -264,8 +252,10 @@ class Forwarding:
         """Copy one direction, with back-pressure and the rate limit."""
         with suppress(iroh().IrohError):
             while data := await source.read(_COPY_BYTES):
-                await target.write_all(data)
-                await self._pace.spend(len(data))
+                if self._limit is None:
+                    await target.write_all(data)
+                else:
+                    await self._limit.write(target.write_all, memoryview(data))
             await target.finish()
 
 

@@ -131,6 +131,10 @@ class SideConnections:
         paths = {number: path(connection) for number, connection in self._outgoing.items()}
         return {number: taken.stats for number, taken in paths.items() if taken is not None}
 
+    def connections(self) -> list[Any]:
+        """All, in both directions, including the main one."""
+        return [*self._outgoing.values(), *(side for number, side in self._incoming.items() if number)]
+
     async def accept(self, side: Any) -> bool:
         """Take a connection that the peer has opened; False if it is not wanted."""
         stream = await side.accept_bi()
