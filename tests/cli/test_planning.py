@@ -149,8 +149,9 @@ def test_predictions_are_shown_with_their_source(shoal: Shoal, job: str, tmp_pat
         'defaults.within_island = { latency = "1 ms", bandwidth = "1 Gbps" }\n'
         'device = [{ name = "w", count = 3, speed = "10 GFLOP/s", memory = "1 GiB" }]\n'
     )
-    ran = shoal("predict", job, tmp_path / "cluster.toml", "--chart")
+    ran = shoal("predict", job, tmp_path / "cluster.toml", "--sweep", "--chart")
     assert ran.status == 0, ran.err
+    assert ran.out.splitlines()[1].startswith('policy = "fastest"')
     for text in (
         "all-reduce",
         "gossip on ",
@@ -162,6 +163,35 @@ def test_predictions_are_shown_with_their_source(shoal: Shoal, job: str, tmp_pat
         "left out: ",
     ):
         assert text in ran.out
+
+
+def test_a_comparison_begins_with_the_policys_choice_at_equal_loss(shoal: Shoal, job: str, tmp_path: Path) -> None:
+    (tmp_path / "far.toml").write_text(FAR.format(latency="1 ms", bandwidth="3 Mbps"))
+    far = (job, "--cluster", tmp_path / "far.toml", "--set", "run.steps=200", "--set", "data.sequence=32")
+    ran = shoal("plan", *far, "--compare")
+    assert ran.status == 0, ran.err
+    head, *rows = [re.split(" {2,}", line) for line in ran.out.splitlines()[:5]]
+    assert [row[0] for row in rows] == ['policy = "fastest"', 'policy = "lossless"', "as written", "one machine alone"]
+    assert 'policy = "fastest": streamed deltas' in ran.out
+    assert 'least time to equal loss: policy = "fastest"' in ran.out
+    assert "gossip" not in ran.out
+    found = json.loads(shoal("plan", *far, "--compare", "--json").out)
+    assert found.keys() >= {"objective", "best", "forecasts", "one_machine", "left_out", "chart"}
+    fastest, lossless, _ = found["shortlist"]
+    assert fastest["steps"] > lossless["steps"] == 1
+    assert rows[0][head.index("steps to equal loss")] == f"{fastest['steps']:.2f} x"
+    planned = json.loads(shoal("plan", *far, "--set", "mixing.policy=fastest", "--json").out)
+    assert fastest["step_s"] == planned["prediction"]["step_s"] < found["best"]["step_s"]
+    estimated = json.loads(shoal("plan", *far, "--compare", "--estimate", "--json").out)["shortlist"][0]
+    assert estimated["method"] == fastest["method"]
+    assert estimated["step_s"] == pytest.approx(fastest["step_s"], rel=0.1)
+
+
+@pytest.mark.parametrize("mixing", ['{name="gossip", topology="ring"}', '{name="all-reduce", codec="top-k/0.01"}'])
+def test_an_unmeasured_cost_in_loss_is_not_taken_for_none(shoal: Shoal, job: str, mixing: str) -> None:
+    ran = shoal("plan", job, "--workers", "2", "--compare", "--set", f"mixing={mixing}")
+    assert re.search("^as written .* not known", ran.out, re.MULTILINE), ran.out
+    assert "to equal loss: as written" not in ran.out
 
 
 def test_predictions_of_what_is_asked_for(shoal: Shoal, job: str) -> None:
@@ -208,8 +238,9 @@ def test_who_comes_from_all_reduce_is_told_what_else_to_try(shoal: Shoal, job: s
     assert own.status == 0 and "from all-reduce" not in own.out
 
 
-def test_predictions_as_json(shoal: Shoal, job: str) -> None:
-    said = json.loads(shoal("predict", job, "--workers", "2", "--estimate", "--json").out)
+@pytest.mark.parametrize("flags", [("--workers", "2"), ("--workers", "2", "--sweep"), ("--workers", "1")])
+def test_predictions_as_json(shoal: Shoal, job: str, flags: tuple[str, ...]) -> None:
+    said = json.loads(shoal("predict", job, *flags, "--estimate", "--json").out)
     assert said["objective"] == "time" and said["chart"] is None
     assert {each["source"] for each in said["forecasts"]} <= {"formula", "rough formula"}
     assert said["best"] in said["forecasts"] and said["best"]["mixing"] != "none"

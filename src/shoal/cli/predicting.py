@@ -1,4 +1,4 @@
-"""``shoal plan --compare``: predict step time and cost under each synchronisation algorithm or planner."""
+"""``shoal plan --compare``: predict step time and cost under other synchronisation methods or planners."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ EXAMPLES = """\
 \b
 Examples:
   shoal plan job.toml --compare
-  shoal plan job.toml --compare --cluster cluster.toml --chart
+  shoal plan job.toml --compare --cluster cluster.toml --sweep --chart
   shoal plan job.toml --compare --objective dollars --set simulate.jitter=exponential
   shoal plan job.toml --compare --mixing gossip --mixing choco --codec int8 --all
   shoal plan job.toml --compare --workers 8 --json
@@ -89,31 +89,30 @@ def predict(
     rehearse: Annotated[
         bool, typer.Option("--rehearse/--estimate", help="Predict by simulation, or faster by formulas alone.")
     ] = True,
+    sweep: Annotated[
+        bool, typer.Option("--sweep", help="Also predict the other algorithms, on all topologies. Can take minutes.")
+    ] = False,
     chart: Annotated[
         bool, typer.Option("--chart", help="Chart the bandwidths and latencies at which decentralised algorithms win.")
     ] = False,
     mixings: Annotated[
         list[str] | None,
-        typer.Option(
-            "--mixing", metavar="NAME", help="Algorithm to include; repeatable (default: all).", autocompletion=_names
-        ),
+        typer.Option("--mixing", metavar="NAME", help="Sweep only this algorithm; repeatable.", autocompletion=_names),
     ] = None,
     topologies: Annotated[
         list[str] | None,
-        typer.Option("--topology", metavar="NAME", help="Topology to include; repeatable (default: all)."),
+        typer.Option("--topology", metavar="NAME", help="Sweep only this topology; repeatable."),
     ] = None,
     codecs: Annotated[
         list[str] | None,
-        typer.Option("--codec", metavar="NAME", help="Codec to include; repeatable (default: none, and once int8)."),
+        typer.Option("--codec", metavar="NAME", help="Sweep with this codec; repeatable (default: none, and int8)."),
     ] = None,
     rows: Annotated[
         int | None,
-        typer.Option(
-            "--rows", min=1, help="Number of algorithms, those that exchange everything first (default: all)."
-        ),
+        typer.Option("--rows", min=1, help="Sweep only so many algorithms, those that exchange everything first."),
     ] = None,
     everything: Annotated[
-        bool, typer.Option("--all", help="Show every topology, not just the fastest, and all excluded choices.")
+        bool, typer.Option("--all", help="Sweep, and show every topology and all excluded choices.")
     ] = False,
     planners: Annotated[
         list[str] | None,
@@ -124,16 +123,19 @@ def predict(
     workers: Workers = None,
     as_json: AsJson = False,
 ) -> None:
-    """Predict a data-parallel job's step time, traffic, cost and overlap under every algorithm and topology.
+    """Predict what each mixing.policy chooses for a data-parallel job, and its time and cost to equal loss.
 
-    With --planner, or for a job whose planner splits the model, planners are compared instead.
+    --sweep adds the step times of the other algorithms; Ctrl-C ends it and shows the results so far. With --planner, or
+    for a job whose planner splits the model, planners are compared instead.
 
-    Nothing is trained. Each row says whether its step time is simulated or estimated by formula. Ctrl-C ends the search
-    and shows the results so far.
+    Nothing is trained. Each row says whether its step time is simulated or estimated by formula.
     """
-    from shoal.analysis.predict import LIGHTER, Wanted, crossover, forecasts_of
+    from shoal.analysis.predict import LIGHTER, Forecasts, Wanted, crossover, forecasts_of
     from shoal.analysis.predict.choices import Choice
+    from shoal.analysis.predict.forecast import dollars_of, no_prices
+    from shoal.analysis.predict.shortlist import shortlist
     from shoal.analysis.report.predicting import crossover_lines, forecast_lines
+    from shoal.analysis.report.shortlist import SWEEP, shortlist_lines
     from shoal.planners import planning
     from shoal.runtime.preparation.prepare import load, located
     from shoal.utils.text import to_json
@@ -148,8 +150,10 @@ def predict(
     )
     asked, there = load(job, all_overrides(job, overrides, recipe=recipe), cluster_file or cluster, workers)
     least = objective.value if objective else asked.plan.objective
+    is_narrowed = bool(mixings or topologies or codecs)
+    sweeps = sweep or is_narrowed or everything or rows is not None
     if planners or asked.plan.name != "data-parallel":
-        if mixings or topologies or codecs or chart or rows or everything:
+        if sweeps or chart:
             hint = "leave out the options for algorithms; or leave out --planner and --set plan.name=data-parallel"
             raise asked.error("plan.name", "algorithms are compared only for data-parallel jobs", hint=hint)
         _by_planner(asked, there, planners or (), least, rehearse=rehearse, as_json=as_json)
@@ -157,13 +161,23 @@ def predict(
     with waiting("predicting", silent=as_json) as tell:
         base = Choice(mixing="all-reduce").job(asked)  # the plan does not depend on the algorithm
         plan = located(asked, lambda: planning.plan(base, there))
-        found = forecasts_of(asked, there, plan, rehearse=rehearse, wanted=wanted, progress=tell)
-        table = crossover(asked, there, plan, progress=tell) if chart and not found.left else None
+        if least == "dollars" and dollars_of(there, plan, 0.0, {}) is None:
+            raise no_prices()
+        table = crossover(asked, there, plan, progress=tell) if chart else None
+        short = None if is_narrowed else shortlist(asked, there, plan, rehearse=rehearse, progress=tell)
+    if short is not None and not as_json:
+        echo("\n".join([*shortlist_lines(short, asked, least, columns=_columns()), "" if sweeps else SWEEP]))
+    if short is None or sweeps:
+        with waiting("predicting", silent=as_json) as tell:
+            found = forecasts_of(asked, there, plan, rehearse=rehearse, wanted=wanted, progress=tell)
+    else:
+        found = Forecasts(all=[entry.forecast for entry in short.entries], refused=short.refused, alone=short.alone)
     if as_json:
         alone = found.alone.get(least)
         told = {
             "objective": least,
-            "best": found.best(least, exact=found.any_exact).to_json(),
+            "shortlist": short and [entry.to_json() for entry in short.entries],
+            "best": found.recommended(least).to_json(),
             "forecasts": [each.to_json() for each in found.all],
             "one_machine": alone and {"device": alone[0], **alone[1].to_json()},
             "left_out": dict(found.refused),
@@ -171,8 +185,11 @@ def predict(
         }
         echo(to_json(told))
         raise typer.Exit(130 if found.left else 0)
-    lines = forecast_lines(found, asked, least, workers=len(plan.peers), everything=everything, columns=_columns())
-    echo("\n".join([*lines, *(["", *crossover_lines(table)] if table else [])]))
+    if sweeps:
+        lines = forecast_lines(found, asked, least, workers=len(plan.peers), everything=everything, columns=_columns())
+        echo("\n".join(lines))
+    if table is not None:
+        echo("\n".join(["", *crossover_lines(table)]))
     _end(found.left)
 
 

@@ -13,12 +13,14 @@ from analysis.predict import made
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.analysis.predict import crossover, forecast, forecasts_of, settle
-from shoal.analysis.predict.choices import EXACT, Choice, Wanted, choices, plan_of
+from shoal.analysis.predict.choices import AUTOMATIC, Choice, Wanted, choices, plan_of
 from shoal.analysis.predict.crossover import relinked
 from shoal.analysis.predict.step import formula_of
 from shoal.core.plan import Sync
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.job.tables import Mix
+from shoal.mixing.prices import GRADIENTS, Deltas
 from shoal.simulation.jobs.steady_state import measured_steps
 
 pytestmark = pytest.mark.system
@@ -59,11 +61,19 @@ def test_every_mixing_on_every_topology_is_forecast(tmp_path: Path, on: clusters
     assert "options of its own" in known["gossip on graph"]
 
 
+def test_a_choice_is_exact_if_its_method_is(tmp_path: Path) -> None:
+    job = made.job(tmp_path)
+    for method in (*GRADIENTS, Deltas(period=2)):
+        written = job.with_values({"mixing": Mix.model_validate(method.table)})
+        assert Choice.of(written).exact == method.is_exact, method
+    assert not Choice(mixing="gossip", topology="complete").exact
+
+
 def test_dollars_are_rent_and_traffic(tmp_path: Path, on: clusters.Cluster) -> None:
     """2 $/h of a host, 2 × 0.5 and 2 × 1 $/h of devices; 0.1 $/GB of what crosses between islands."""
     plan = made.plan(on, (300_000,) * 3, **PLANNED)
     found = forecasts_of(made.job(tmp_path), on, plan, rehearse=False)
-    assert {each.choice.mixing for each in found.all} == {*EXACT, "none"}
+    assert {each.choice.mixing for each in found.all} == {*AUTOMATIC, "none"}
     for each in found.all:
         assert each.formula is not None and each.dollars is not None
         crossing = sum(n for (a, b), n in each.formula.link_bytes.items() if a[0] != b[0])
@@ -148,7 +158,7 @@ def test_fewer_bytes_are_predicted_for_codecs(tmp_path: Path, on: clusters.Clust
     wanted = Wanted(mixings=["gossip"], topologies=["ring"], codecs=["none", "int8", "top-k/0.01"])
     found = forecasts_of(made.job(tmp_path), on, plan, wanted=wanted)
     whole, coded = found.all
-    assert whole.choice.exact and not coded.choice.exact and coded.formula is None
+    assert whole.choice.automatic and not coded.choice.automatic and coded.formula is None
     assert 0.25 < coded.sent_bytes / whole.sent_bytes < 0.27 and coded.step_s < whole.step_s
     assert "top-k/0.01" in found.refused["gossip on ring in top-k/0.01"]
 

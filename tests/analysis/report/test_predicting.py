@@ -42,7 +42,8 @@ def test_one_machine_that_beats_two_is_named_with_what_would_help(tmp_path: Path
     """100 M parameters are 400 MB: 3.2 s one way, against a second for the whole batch on one machine."""
     found = predicted(tmp_path, parameters=100_000_000, mixings=("all-reduce", "gossip", "diloco"))
     assert found.alone["time"][1].step_s == pytest.approx(1.0, rel=0.01)
-    assert found.best("time").step_s == pytest.approx(3.2, rel=0.01)
+    assert found.recommended("time").step_s == pytest.approx(3.2, rel=0.01)
+    assert found.best("time").choice.mixing == "all-reduce"
     assert told(found, tmp_path) == [
         "one machine alone is faster: a step's whole batch takes w-0 1 s, and all 3.2 s with gossip on ring",
         "  local steps would help: 0.535 s with diloco",

@@ -13,18 +13,19 @@ from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.mixing.prices import GRADIENTS, Gradients
 from shoal.planners import planning, sync
 from shoal.simulation.jobs.steady_state import linked
 from shoal.topology import Topology
 from shoal.utils import registry
 from shoal.utils.registry import Chosen
 
-EXACT = ("all-reduce", "direct-all-reduce", "gossip")
+AUTOMATIC = ("all-reduce", "direct-all-reduce", "gossip")
 """The algorithms that ``mixing.name = "auto"`` chooses from: they keep the job's optimizer and batch, and exchange
-everything in every step. Others trade model quality for time, and only time can be predicted."""
+everything in every step."""
 
 NEAR = "far-all-reduce"
-"""The algorithm for slow links that learns nearly as much per step as the `EXACT` ones (docs/benchmarks.md)."""
+"""The algorithm for slow links that learns nearly as much per step as exact gradients (docs/benchmarks.md)."""
 
 NONE = "none"
 MOST_SAID = 4096
@@ -79,7 +80,14 @@ class Choice:
 
     @property
     def exact(self) -> bool:
-        return self.mixing in EXACT and self.agrees and self.said_codec == NONE
+        """Whether it is a method that `is_exact`, and so gives the gradients of a single process."""
+        is_summed = any(each.algorithm == self.mixing for each in GRADIENTS) and not self.options.get("period")
+        return is_summed and Gradients(self.said_codec, late=bool(self.options.get("late"))).is_exact
+
+    @property
+    def automatic(self) -> bool:
+        """Whether ``mixing.name = "auto"`` may choose it."""
+        return self.mixing in AUTOMATIC and self.said_codec == NONE
 
     def job(self, job: Job) -> Job:
         """`job` with this algorithm; parameter groups keep their own."""
@@ -102,7 +110,7 @@ class Wanted:
     Args:
         lighter: a codec with which each uncompressed algorithm that accepts one is predicted again, on its fastest
             topology.
-        rows: the maximum number of algorithms: exact ones first, then those that exchange least often.
+        rows: the maximum number of algorithms: the `AUTOMATIC` ones first, then those that exchange least often.
     """
 
     mixings: Sequence[str] = ()

@@ -14,7 +14,7 @@ from typing import Any, Literal
 from shoal.analysis.predict.buckets import find, with_bucket
 from shoal.analysis.predict.buckets.fusion import with_fusion
 from shoal.analysis.predict.choices import (
-    EXACT,
+    AUTOMATIC,
     NEAR,
     NONE,
     Choice,
@@ -164,17 +164,27 @@ class Forecasts:
         )
 
     def near(self, objective: Objective) -> Forecast | None:
-        """The forecast for `NEAR`, if it beats the best exact one."""
-        found = [each for each in self.all if each.choice.mixing == NEAR and self.any_exact]
+        """The forecast for `NEAR`, if it beats the `recommended` one."""
+        found = [each for each in self.all if each.choice.mixing == NEAR]
         least = min(found, key=lambda each: each.cost(objective), default=None)
-        return least if least and least.cost(objective) < self.best(objective).cost(objective) else None
+        return least if least and least.cost(objective) < self.recommended(objective).cost(objective) else None
 
     @property
     def any_exact(self) -> bool:
         return any(each.choice.exact for each in self.all)
 
+    def recommended(self, objective: Objective) -> Forecast:
+        """The cheapest forecast that is exact or `AUTOMATIC`; without any, the cheapest that trains one model.
+
+        Raises:
+            UserError: as `best`.
+        """
+        cheapest = self.best(objective, exact=False)
+        uncompressed = [each for each in self.all if each.choice.exact or each.choice.automatic]
+        return min(uncompressed, key=lambda each: each.cost(objective), default=cheapest)
+
     def best(self, objective: Objective, *, exact: bool = True) -> Forecast:
-        """The cheapest forecast among uncompressed `EXACT` algorithms, or if not `exact` all that train one model.
+        """The cheapest forecast with exact gradients, or if not `exact` the cheapest that trains one model.
 
         Raises:
             UserError: there is none, or the objective is dollars and there are no prices.
@@ -183,7 +193,7 @@ class Forecasts:
         if not fit:
             reasons = "; ".join(f"{name}: {why}" for name, why in self.refused.items())
             reasons = reasons or "with the compared algorithms, every worker trains its own model"
-            hint = f"compare one of {', '.join(EXACT)}" if exact else "name one of `shoal list mixing`"
+            hint = "compare all-reduce" if exact else "name one of `shoal list mixing`"
             raise UserError(f"no synchronisation algorithm fits ({reasons})", key="mixing.name", hint=hint)
         if objective == "dollars":
             fit = [each for each in fit if each.dollars is not None]
@@ -279,27 +289,27 @@ class _Collector:
             ways = communication_pattern(plan)
             key = (choice.mixing, choice.codec, repr(choice.options), ways)
             if key not in self._known or ways is None:
-                self._known[key] = _forecast(self._job, self._cluster, plan, choice, self._how)
+                self._known[key] = forecast_of(self._job, self._cluster, plan, choice, self._how)
             self.made[place] = replace(self._known[key], choice=choice)
         except UserError as error:
             self.refused[place] = str(choice), error.problem
         except KeyboardInterrupt:
-            if not any(each.choice.exact for each in self.made.values()):
+            if not any(each.choice.agrees for each in self.made.values()):
                 raise
             raise _Interrupted from None
         self.done += 1
 
     def _so_far(self) -> str:
-        exact = [each for each in self.made.values() if each.choice.exact]
-        best = min(exact, key=lambda each: each.step_s, default=None)
+        automatic = [each for each in self.made.values() if each.choice.automatic]
+        best = min(automatic, key=lambda each: each.step_s, default=None)
         return "" if best is None else f"; so far {best.choice} is fastest, {clock(best.step_s)} a step"
 
 
 def _best_first(asked: Sequence[Choice]) -> list[int]:
-    """Indices into `asked`: exact algorithms first, then those that exchange least often."""
+    """Indices into `asked`: the `AUTOMATIC` algorithms first, then those that exchange least often."""
 
     def rank(k: int) -> tuple[bool, int, int]:
-        return not asked[k].exact, -rhythm_of({"name": asked[k].mixing, **asked[k].options})[1], k
+        return not asked[k].automatic, -rhythm_of({"name": asked[k].mixing, **asked[k].options})[1], k
 
     return sorted(range(len(asked)), key=rank)
 
@@ -317,7 +327,7 @@ def best_alone(job: Job, cluster: Cluster, plan: Plan) -> Mapping[Objective, tup
     job = job.with_values({"mixing.group": None})
     for peer in kinds.values():
         by_itself = plan_of(job, cluster, alone(plan, peer), choice)
-        found.append((peer, _forecast(job, cluster, by_itself, choice, "formula")))
+        found.append((peer, forecast_of(job, cluster, by_itself, choice, "formula")))
     fastest = min(found, key=lambda each: each[1].step_s)
     cheapest = min(found, key=lambda each: (each[1].cost("dollars"), each[1].step_s))
     return {"time": fastest, "dollars": cheapest}
@@ -336,8 +346,8 @@ def settle(job: Job, cluster: Cluster, *, progress: Progress = lambda done, tota
         if job.mixing.undecided:
             job = with_policy(job, cluster, progress=progress)
         if job.mixing.name == AUTO:
-            found = forecasts(job, cluster, wanted=Wanted(mixings=EXACT), progress=progress)
-            job = found.best(job.plan.objective).choice.job(job)
+            found = forecasts(job, cluster, wanted=Wanted(mixings=AUTOMATIC), progress=progress)
+            job = found.best(job.plan.objective, exact=False).choice.job(job)
         job = with_measured_gain(job, cluster)
         if job.plan.fuse == AUTO:
             progress(0, 0, "searching for regions to compile")
@@ -358,7 +368,12 @@ def hourly(cluster: Cluster, peers: Sequence[Peer]) -> float:
     return devices + sum(cluster.hosts[host].price_per_hour for host in hosts)
 
 
-def _forecast(job: Job, cluster: Cluster, plan: Plan, choice: Choice, how: How) -> Forecast:
+def forecast_of(job: Job, cluster: Cluster, plan: Plan, choice: Choice, how: How) -> Forecast:
+    """For a data-parallel `plan` that has the algorithm of `choice`.
+
+    Raises:
+        UserError: it cannot be predicted in this way.
+    """
     job = choice.job(job)
     turn = max(rhythm(plan))
     if turn > LONGEST:

@@ -52,9 +52,6 @@ def forecast_lines(
         lines += ["", f"each on its best topology; --all shows all {len(found.all)}"]
     lines += _left_out(found, everything=everything)
     lines += ["", *_best(found, job, objective, workers)]
-    scatter = job.simulate
-    if scatter.jitter != "none":
-        lines.append(f"with {scatter.jitter} jitter of {scatter.spread:.0%}; exposed time includes waiting for others")
     return fitted(table, lines, columns, DISPENSABLE)
 
 
@@ -103,18 +100,20 @@ def _left_out(found: Forecasts, *, everything: bool) -> list[str]:
 
 def _best(found: Forecasts, job: Job, objective: Objective, workers: int) -> list[str]:
     """The best exact algorithm, and faster approximate ones."""
-    least = found.best(objective, exact=found.any_exact)
-    lines = [f"least {objective}: {_total(least, job)}"]
+    least = found.recommended(objective)
+    lines = []
     if found.any_exact:
-        lines[0] = f"least {objective} of those that exchange everything in every step: {_total(least, job)}"
-        if near := found.near(objective):
-            lines.append(f"with nearly the same loss after as many steps: {_total(near, job)}")
-        other = found.best(objective, exact=False)
-        if other not in (least, near):
-            lines.append(f"less with {_total(other, job)}; shoal simulate shows the effect on the loss")
+        lines.append(f"least {objective} with exact gradients: {_total(found.best(objective), job)}")
+    if not least.choice.exact:
+        among = " of those that exchange everything in every step" if least.choice.automatic else ""
+        lines.append(f"least {objective}{among}: {_total(least, job)}")
+    if near := found.near(objective):
+        lines.append(f"with nearly the same loss after as many steps: {_total(near, job)}")
+    if (other := found.best(objective, exact=False)) not in (least, near):
+        lines.append(f"less with {_total(other, job)}; shoal simulate shows the effect on the loss")
     if found.alone and found.alone[objective][1].cost(objective) < least.cost(objective):
         lines += ["", *_one_machine(found, least, objective)]
-    lines += _patience(least.step_s, job)
+    lines += conditions(least.step_s, job)
     if advised(job, least.choice.mixing):
         lines += ["", *advice_lines(advice(job, workers))]
     waits = least.exposed_s / least.step_s if least.step_s else 0.0
@@ -154,6 +153,13 @@ def slow_plan_warning(job: Job, cluster: Cluster, plan: Plan) -> str | None:
     )
 
 
+def conditions(step_s: float, job: Job) -> list[str]:
+    """The jitter that predictions assume, and a warning if a run would not wait for a step of `step_s`."""
+    simulate = job.simulate
+    jitter = f"with {simulate.jitter} jitter of {simulate.spread:.0%}; exposed time includes waiting for others"
+    return [*_patience(step_s, job), *([] if simulate.jitter == "none" else [jitter])]
+
+
 def _patience(step_s: float, job: Job) -> list[str]:
     """A warning if a step takes longer than the run's deadline for waiting."""
     if step_s < job.run.wait_deadline:
@@ -168,7 +174,7 @@ def advice_lines(suggestions: Sequence[Suggestion]) -> list[str]:
 
 
 def _one_machine(found: Forecasts, least: Forecast, objective: Objective) -> list[str]:
-    """Says that one machine beats the best exact algorithm, and what would beat that machine."""
+    """Says that one machine beats the algorithm of `least`, and what would beat that machine."""
     device, alone = found.alone[objective]
 
     def cost(each: Forecast) -> str:
