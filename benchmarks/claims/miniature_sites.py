@@ -4,26 +4,30 @@
 
 A GPT of 0.13 M parameters stands in for that of `fastest_plans.py`, on six sites of two RTX 4090s. One device takes the
 same 1.74 s for a step, and all bandwidths are scaled by the ratio of the models. It learns Python source for 1,024
-steps, at one machine's best learning rate. Its samples and its seed are not those to which the prices were fitted.
+steps, at one machine's best learning rate. Its samples and its seed are not those with which the prices were measured.
 
 Shoal chooses twice: for devices with ample memory, and for devices that hold the model but not the state of streamed
-deltas, so that a replica needs two. A run's *cost* is as in `all_weights.py`.
+deltas, so that a replica needs two. A run's *cost* is as in `loss_costs.py`.
 """
 
 from __future__ import annotations
 
 import sys
+import tempfile
 from dataclasses import replace
+from pathlib import Path
 
-from all_weights import MINIATURE, baseline_of
 from fastest_plans import AUTO, FASTEST, one_device, planned, six_sites
+from loss_costs import Miniature, Runs
 from rows import Row, at_once, job_of, run
 
 from shoal import cluster as clusters
 from shoal.core import loading
 
-ALONE = MINIATURE.having("data.sequence=8", "run.seed=5")
-SMALL_MICRO_BATCHES = ("batch.micro=2", "run.eval_batches=4096")
+GPT = Row(mixing="", workers=1).having("model.args={layers=2, width=64, heads=4, tied=false}", "data.sequence=8")
+ALONE = Miniature(row=GPT.having("run.seed=5"), batch=64, rates=(0.0015, 0.003, 0.006))
+STEPS = 1024
+SMALL_MICRO_BATCHES = ("batch.micro=2", "run.eval_batches=1024")
 """As the large job has them, and with the held-out samples of `ALONE`."""
 LARGE_PARAMETERS = 303.6e6
 LARGE_STEP_S = 1.74
@@ -45,8 +49,9 @@ def on_sites(row: Row, memory: float) -> Row:
 
 
 def main() -> None:
-    baseline = baseline_of(ALONE)
-    job = replace(ALONE, rate=baseline.rate).having(*SMALL_MICRO_BATCHES, 'memory.name="resident"')
+    with tempfile.TemporaryDirectory() as folder:
+        baseline = Runs(Path(folder)).baseline(ALONE, STEPS)
+    job = ALONE.job(STEPS, baseline.rate).having(*SMALL_MICRO_BATCHES, 'memory.name="resident"')
     rows = {
         name: on_sites(job, memory).having(AUTO, "plan.recompute=false", FASTEST) for name, memory in MEMORY.items()
     }

@@ -261,6 +261,17 @@ def test_a_model_that_needs_a_pool_gets_the_planners_prediction(shoal):
     assert prediction["method"].startswith("a pool of 2 stages")
 
 
+def test_a_pools_worth_falls_with_its_bits_and_says_when_those_were_not_measured(shoal):
+    pool = ("--set", "plan.name=equal-compute", "--card", "roomy", "--uplink", "10 Gbps")
+    tables = [f'compress={{name="rotated", bits={bits}}}' for bits in (8, 6, 4)]
+    predictions = [predicted(shoal, *pool, "--set", table) for table in tables]
+    worths = [each["worth"] for each in predictions]
+    assert worths[0] > worths[1] > 1.1 * worths[2]
+    assert not any(each["unmeasured"] for each in predictions)
+    ran = shoal("worth", "model", "fish.jsonl", *as_flags(SMALL), *pool, "--set", "compress.name=int8")
+    assert "extrapolated: the cost in loss was not measured with int8" in ran.out
+
+
 def test_a_prediction_needs_neither_weights_nor_data(shoal):
     save_model(Path("outline"), "llama", num_hidden_layers=1)
     Path("outline/model.safetensors").unlink()

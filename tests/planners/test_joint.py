@@ -12,7 +12,6 @@ from shoal.core.network.measured import LinkTable
 from shoal.job import Job, dump, load
 from shoal.job.stored import load_stored, resumed
 from shoal.mixing.job_prices import steps_of
-from shoal.mixing.loss_costs import LONG_STEPS, steps_per_exact_step
 from shoal.planners import planning
 from shoal.planners._links import LinkCosts
 from shoal.planners._replica_links import ReplicaLinks
@@ -78,12 +77,6 @@ def test_fast_links_keep_exact_gradients(tmp_path: Path) -> None:
 def test_a_codec_that_the_job_names_has_its_price(tmp_path: Path, codec: str, steps: float) -> None:
     job = load(write_job(tmp_path, ""), ["plan.name=data-parallel", f'mixing={{name="adaptive", codec="{codec}"}}'])
     assert steps_of(job, planning.plan(job, clusters.local(2))) == steps
-
-
-@pytest.mark.parametrize(("members", "period", "measured"), [(2, 1, 1.21), (4, 8, 1.45), (8, 4, 2.02), (16, 8, 2.85)])
-def test_deltas_of_all_weights_cost_about_what_was_measured(members: int, period: int, measured: float) -> None:
-    price = steps_per_exact_step({"period": period}, members=members, steps=LONG_STEPS, all_weights=True)
-    assert price == pytest.approx(measured, rel=0.12)
 
 
 def test_replicas_share_only_the_links_that_the_cluster_shares() -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from shoal.core.plan import Plan
 from shoal.job import Job
-from shoal.mixing.cut_costs import codec_steps, coded_cuts
+from shoal.mixing.cut_costs import cut_steps
 from shoal.mixing.group_links import Group
 from shoal.mixing.group_rule import effective_members, follows_rule
 from shoal.mixing.prices import ADAPTIVE, GRADIENTS, Deltas, Method, allowed_methods, method_of
@@ -71,7 +71,7 @@ def steps_of(job: Job, plan: Plan) -> float:
     shares = [route.share for route in plan.routes]
     groups = parameter_groups(job, plan)
     extra = sum(each.share * (method_steps(job, each.method, shares) - 1) for each in groups if each.method)
-    return (1 + extra) * codec_steps(job, coded_cuts(plan))
+    return (1 + extra) * cut_steps(plan)
 
 
 def margin_of(job: Job, plan: Plan) -> float:

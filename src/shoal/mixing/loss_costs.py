@@ -1,82 +1,147 @@
 """What the inexact methods of `adaptive` cost in loss, as the steps that make the progress of one exact step.
 
-docs/benchmarks.md has the measurements: those of two members in short runs from `benchmarks/worth.py`, and those of
-gradients from `benchmarks/two_machines.py` and `benchmarks/time_to_loss.py`.
-
-The terms for groups, strides and long runs are fitted to single trials of the update rule in plain torch, with 4 to 16
-members, `LONG_STEPS` and an overlap of two steps. `benchmarks/group_worth.py` compares them with runs. Larger groups
-and longer runs are extrapolated.
-
-Those measurements train adapters. Deltas cost more if all weights are trained: `benchmarks/claims/all_weights.py`.
+Prices are interpolated in the measurements of `shoal.mixing.loss_table`. The logarithm of the price of streamed deltas
+is a sum of rising, piecewise linear curves, one for each cause in `_causes`. Their slopes are those that bring it
+nearest to the table. The price therefore passes between runs that disagree, and no lucky run can make a longer period
+or a larger group seem cheaper. Beyond the table, the last slopes continue.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import lru_cache
-from itertools import pairwise
-from math import sqrt
+from functools import cache, lru_cache
+from math import exp, log, log2, sqrt
+from statistics import fmean, geometric_mean
 from typing import Any
 
-from shoal.mixing.agreed import OVERLAP
+import numpy as np
 
-CODECS = {"none": 1.0, "int8": 1.02, "int4": 1.08}
-LATE = 1.1
-"""For gradients that are applied one step late. It was measured together with `int8`, at 1.11 to 1.13."""
-MEASURED_STEPS = 64
-PERIOD_COSTS = ((1, 1.02), (8, 1.15), (32, 2.18))
-"""For two members that stream deltas for `MEASURED_STEPS`, at the default learning rate."""
-PARTNERS = 4
-"""With up to so many others, a period costs as much as with one. Then its cost grows with their number's root."""
-MEMBER_COST = 0.018
-"""What each further member adds in such a run, whatever the period."""
-FADING = 0.15
-"""In a longer run, both fall with this power of its length."""
+from shoal.mixing.agreed import OVERLAP
+from shoal.mixing.group_rule import outer_momentum
+from shoal.mixing.loss_table import DeltaRun, measured
+
+CODECS = {"none": 1.0} | {run.codec: cost for run, cost in measured().gradients if not run.late}
+LATE = fmean(cost / CODECS[run.codec] for run, cost in measured().gradients if run.late)
+"""The further factor for gradients that are applied one step late."""
+MEMBER_KNOTS = (2, 4, 8, 16)
+PERIOD_KNOTS = (1, 4, 16)
+ROUND_KNOTS = (128, 32, 8, 4)
+"""The values from which on a curve may rise more steeply."""
+SHORT_STEPS = 64
 LONG_STEPS = 1024
-CRITICAL_STRIDE = 4.0
-"""The multiple of the batch at which a run of `LONG_STEPS` needs twice the fewest samples."""
-ALL_WEIGHTS_PAIR = 0.19
-ALL_WEIGHTS_MEMBER = 0.12
-"""What deltas of all weights add in a run of `LONG_STEPS`: at least the first, and the second for each further member.
-A shorter run pays less, in proportion."""
+"""Between these lengths, the costs of a group's size and of its period may grow with the run."""
+SMOOTHING = 0.03
+"""The penalty on squared slopes, which shares a cost among causes that the table cannot tell apart."""
 
 
 def steps_per_exact_step(
     options: Mapping[str, Any], *, members: float, steps: float, stride: float = 1, all_weights: bool = False
 ) -> float:
     """For `members` that train with these options for `steps` of the job, `stride` of them at once."""
-    if not (period := options.get("period")):
+    if not options.get("period"):
         return gradient_steps(options["codec"], late=options["late"])
-    cost = _delta_steps(period, members, max(1.0, steps), stride)
-    if all_weights:
-        cost += max(ALL_WEIGHTS_PAIR, ALL_WEIGHTS_MEMBER * (members - 1)) * min(1.0, steps / LONG_STEPS)
-    return batch_steps(stride, steps) * cost
-
-
-def batch_steps(stride: float, steps: float) -> float:
-    """The cost of a batch that is `stride` times the job's. The samples for a given loss grow as 1 + batch / critical
-    batch, and the critical batch grows with the root of the run's length."""
-    critical = CRITICAL_STRIDE * sqrt(steps / LONG_STEPS)
-    return 1 + (stride - 1) / (1 + critical)
-
-
-@lru_cache(maxsize=4096)
-def _delta_steps(period: int, members: float, steps: float, stride: float) -> float:
-    """The agreed weights lag by half a period and the overlap, and that counts for more in a short run, in a large
-    group and with long steps. A single member is charged as two are."""
-    lag = (period / 2 + OVERLAP) * sqrt(stride) * max(1.0, MEASURED_STEPS / steps)
-    for_lag = (_period_cost(2 * (lag - OVERLAP)) - 1) * sqrt(max(1.0, (members - 1) / PARTNERS))
-    for_size = MEMBER_COST * max(0.0, members - 2)
-    return 1 + (for_lag + for_size) * min(1.0, MEASURED_STEPS / steps) ** FADING
-
-
-def _period_cost(period: float) -> float:
-    """Interpolated between the measurements, and extrapolated beyond the last."""
-    segments = list(pairwise(PERIOD_COSTS))
-    (shorter, low), (longer, high) = next((each for each in segments if period <= each[1][0]), segments[-1])
-    return low + (high - low) * (period - shorter) / (longer - shorter)
+    return _delta_steps(options["period"], options.get("momentum", 0.0), members, steps, stride, all_weights)
 
 
 def gradient_steps(codec: str, *, late: bool) -> float:
-    """The same for summed gradients."""
+    """The price of summed gradients."""
     return CODECS.get(codec, 1.0) * (LATE if late else 1.0)
+
+
+def unmeasured(
+    options: Mapping[str, Any], *, members: float, steps: float, stride: float = 1, all_weights: bool = False
+) -> list[str]:
+    """The respects in which the run of `steps_per_exact_step` lies outside the table, such as "more than 32 members".
+
+    Its period, length and stride are compared with those of groups that are at least as large.
+    """
+    if not (period := options.get("period")):
+        return [] if options["codec"] in CODECS else [f"gradients in {options['codec']}"]
+    runs = [run for run, _ in measured().deltas if run.all_weights == all_weights]
+    most_members = max(run.members for run in runs)
+    runs = [run for run in runs if run.members >= min(round(members), most_members)]
+    longest_period = max(run.period for run in runs)
+    fewest_rounds = min(run.rounds for run in runs)
+    most_steps = max(run.steps for run in runs)
+    largest_stride = max(run.stride for run in runs)
+    most_momentum = max(run.momentum for run in runs)
+    limits = {
+        f"more than {most_members:g} members": round(members) > most_members,
+        f"a period above {longest_period}": period > longest_period,
+        f"fewer than {fewest_rounds:.0f} rounds": steps / stride / period < fewest_rounds,
+        f"more than {most_steps:,.0f} steps": steps > most_steps,
+        f"more than {largest_stride:g} times the job's batch": stride > largest_stride,
+        f"an outer momentum above {most_momentum:g}": options.get("momentum", 0.0) > most_momentum,
+    }
+    return [text for text, is_exceeded in limits.items() if is_exceeded]
+
+
+@lru_cache(maxsize=16384)
+def _delta_steps(period: int, momentum: float, members: float, steps: float, stride: float, all_weights: bool) -> float:
+    """A single member is charged as two are, and a run that is shorter than one round as if it waited for its end."""
+    run = DeltaRun(
+        all_weights=all_weights,
+        members=max(2.0, members),
+        steps=max(1.0, steps),
+        period=period,
+        momentum=momentum,
+        stride=stride,
+    )
+    return _batch_steps(run) * exp(_slopes() @ _causes(run)) * max(1.0, 1 / _delayed_rounds(run))
+
+
+def _batch_steps(run: DeltaRun) -> float:
+    """The cost of the larger batch alone. The samples for a given loss grow as 1 + batch / critical batch, and the
+    critical batch grows with the root of the run's length."""
+    critical_stride = _critical_stride_of_one_step(run.all_weights) * sqrt(run.steps)
+    return 1 + (run.stride - 1) / (1 + critical_stride)
+
+
+@cache
+def _critical_stride_of_one_step(all_weights: bool) -> float:
+    """`_batch_steps`, solved for the table's runs with exact gradients."""
+    rows = [(run, cost) for run, cost in measured().batches if run.all_weights == all_weights]
+    return geometric_mean(((run.stride - 1) / (cost - 1) - 1) / sqrt(run.steps) for run, cost in rows)
+
+
+def _causes(run: DeltaRun) -> list[float]:
+    """How many doublings `run` is past each knot. Adapters and all weights have their own slopes for the size of the
+    group and its period, and share those for few rounds and for too little momentum."""
+    sizes = [_doublings(run.members / knot) for knot in MEMBER_KNOTS]
+    size = sqrt(sizes[0])
+    periods = [_doublings(run.period / knot) for knot in PERIOD_KNOTS]
+    length = min(1.0, _doublings(run.steps / SHORT_STEPS) / log2(LONG_STEPS / SHORT_STEPS))
+    in_long_runs = [1.0, *sizes, *periods, *(size * each for each in periods)]
+    own = [*sizes, *(length * each for each in in_long_runs)]
+    unused = [0.0] * len(own)
+    lags = [_doublings(knot / _delayed_rounds(run)) for knot in ROUND_KNOTS]
+    shared = [*lags, *(size * each for each in lags), sizes[0] * _missing_momentum(run)]
+    return [*own, *unused, *shared] if run.all_weights else [*unused, *own, *shared]
+
+
+def _delayed_rounds(run: DeltaRun) -> float:
+    """The run's length, in units of a period and the steps for which a delta and its update are under way."""
+    return run.steps / run.stride / (run.period + 2 * OVERLAP)
+
+
+def _missing_momentum(run: DeltaRun) -> float:
+    """The doublings by which the outer step is shorter than under the group rule."""
+    wanted = outer_momentum(members=round(run.members), period=run.period, rounds=run.rounds)
+    return _doublings((1 - run.momentum) / (1 - wanted))
+
+
+def _doublings(ratio: float) -> float:
+    return log2(max(1.0, ratio))
+
+
+@cache
+def _slopes() -> np.ndarray[Any, np.dtype[np.float64]]:
+    """Least squares over the table. The cause with the most negative slope is left out, until there is none."""
+    rows = measured().deltas
+    causes = np.array([_causes(run) for run, _ in rows])
+    costs = np.array([log(cost / _batch_steps(run)) for run, cost in rows])
+    while True:
+        slopes = np.linalg.solve(causes.T @ causes + SMOOTHING * np.eye(causes.shape[1]), causes.T @ costs)
+        if slopes.min() >= 0:
+            return slopes
+        causes[:, slopes.argmin()] = 0.0

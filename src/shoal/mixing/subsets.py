@@ -187,7 +187,7 @@ class SubsetSearch(ABC):
             for stride in self._strides(workers):
                 least_s = max(shared_s, single_s / stride)
                 if stride > 1:
-                    method = Deltas(1, stride)
+                    method = Deltas(1, stride, momentum=1.0)  # no period or momentum has a lower price
                     least_s *= method.margin * self._steps_with(method, members, self.run_steps)
                 yield least_s, workers, stride
 

@@ -92,6 +92,14 @@ def test_owners_that_take_turns_on_full_links_keep_the_predicted_pace(job):
     assert (ends[-1] - ends[39]) / 60 == pytest.approx(prediction.step_s, rel=0.1)
 
 
+def test_a_run_and_its_prediction_say_when_their_cost_in_loss_is_extrapolated(make_job):
+    job = make_job(*RUN, WIDER, "run.steps=8", "mixing.name=adaptive", "mixing.codec=fp16")
+    played = train(job, cards(1.0, 1.0, uplink=UPLINK), numeric=False)
+    prediction = predict_worth(job, [CARDS[-1]] * 2, UPLINK, may_quantise=False)
+    assert prediction.unmeasured == ["gradients in fp16"]
+    assert played.reports("step")[-1]["unmeasured"] == prediction.unmeasured
+
+
 def test_devices_are_worth_as_much_as_the_cards_that_they_describe(job):
     group = [CARDS[2], CARDS[2], CARDS[1]]
     expected = predict_worth(job, group, 10 * UPLINK, may_quantise=False).worth

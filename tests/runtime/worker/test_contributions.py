@@ -103,6 +103,13 @@ def test_the_speed_up_counts_only_useful_work(tmp_path: Path, reports: list[Repo
     assert summary_of(tmp_path, *reports).speed_up == pytest.approx(speed_up)
 
 
+def test_the_summary_says_when_its_speed_up_is_extrapolated(tmp_path: Path) -> None:
+    large = report(1, TOGETHER, unmeasured=["more than 32 members"])
+    summary = summary_of(tmp_path, large, report(2, TOGETHER), done(2, 44.0))
+    assert any(line.endswith("not measured with more than 32 members") for line in summary.lines())
+    assert not any("extrapolated" in line for line in summary_of(tmp_path, report(1, TOGETHER), done(1, 9.0)).lines())
+
+
 def test_the_speed_up_is_over_all_workers_of_this_machine(tmp_path: Path) -> None:
     reports = report(4, TOGETHER | {"second": TOGETHER["host"]}), done(4, 10.0)
     assert summary_of(tmp_path, *reports, machine=("host", "second")).speed_up == pytest.approx(2.0)

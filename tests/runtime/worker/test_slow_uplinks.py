@@ -14,7 +14,7 @@ from shoal.core.loading import digest_of
 from shoal.core.world import Link
 from shoal.mixing._deltas import StreamedDeltas
 from shoal.mixing.agreed import AGREED
-from shoal.mixing.loss_costs import MEASURED_STEPS, steps_per_exact_step
+from shoal.mixing.loss_costs import SHORT_STEPS, steps_per_exact_step
 from shoal.planners import planning
 from shoal.runtime.elastic.replicas.layout import LEFT_OUT
 from shoal.runtime.worlds.membership.roster import Roster
@@ -99,14 +99,14 @@ def test_a_link_that_drops_fiftyfold_costs_less_than_one_machine_would(long_job,
 @pytest.fixture(scope="module")
 def short_job(make_job):
     """It takes one machine 53 s, so a stall may cost less than 3 s."""
-    return make_job(*RUN, WIDER, f"run.steps={MEASURED_STEPS}", "run.keep_best=true", 'mixing.bucket="1 MiB"')
+    return make_job(*RUN, WIDER, f"run.steps={SHORT_STEPS}", "run.keep_best=true", 'mixing.bucket="1 MiB"')
 
 
 def exact_steps(played):
     """The progress of a run of two members."""
     firsts = [choice["step"] for choice in played.choices]
-    lengths = [after - before for before, after in pairwise([*firsts, MEASURED_STEPS])]
-    costs = [steps_per_exact_step(choice["mixing"], members=2, steps=MEASURED_STEPS) for choice in played.choices]
+    lengths = [after - before for before, after in pairwise([*firsts, SHORT_STEPS])]
+    costs = [steps_per_exact_step(choice["mixing"], members=2, steps=SHORT_STEPS) for choice in played.choices]
     return sum(length / cost for length, cost in zip(lengths, costs, strict=True))
 
 
@@ -125,7 +125,7 @@ def test_the_host_does_not_wait_for_a_ballot_over_a_stalled_link(short_job, link
     assert [choice["standby"] for choice in played.choices] == [(), (B,)]
     assert "whose link has stalled" in played.reports("note")[-1]["text"]
     assert played.outcomes[B].stopped
-    assert (MEASURED_STEPS - lost_steps) * STEP_S / played.seconds > 0.95
+    assert (SHORT_STEPS - lost_steps) * STEP_S / played.seconds > 0.95
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,8 @@ from shoal.core.graph.layers import repeated
 from shoal.core.world import Peer
 from shoal.errors import Notice
 from shoal.job import Job
+from shoal.job.tables import Compression
+from shoal.mixing.cut_costs import cut_steps, unmeasured_codecs
 from shoal.mixing.group_links import Sizes
 from shoal.runtime.elastic.decision import Decision, Role, decide
 from shoal.runtime.elastic.layout import is_pooled
@@ -32,6 +34,7 @@ from shoal.runtime.preparation.arrangement import Arrangement, Arranger, Replica
 from shoal.runtime.preparation.defaults import open_defaults
 from shoal.runtime.preparation.holding import FROZEN, Holder
 from shoal.runtime.preparation.resources import less_overhead
+from shoal.runtime.scripts.jobs import trains_all_weights
 from shoal.utils.text import plural
 
 NOTICEABLE = 1.02
@@ -66,10 +69,12 @@ class Worth:
         step_s: the time of one of their steps, whatever its progress and however many of the job's it covers.
         roles: of the members that can take part.
         method: how they train together.
+        unmeasured: the respects in which `together_s` is extrapolated from the measured costs in loss.
         sent_bytes: what each worker uploads for the progress of one step, and also downloads; None in a pool.
         corpus_bytes: the tokens that the run trains on, if members get only their own shards.
         with_more: the size of a group with further cards like the last → its worth, up to the size beyond which one
             more friend does not help. None if that was not predicted.
+        unmeasured_with_more: the further respects in which those are extrapolated.
         in_nf4: the same with quantised weights, if the host takes exact ones that a friend's card cannot hold.
     """
 
@@ -83,9 +88,11 @@ class Worth:
     step_s: float | None = None
     roles: Mapping[Peer, Role] = field(default_factory=dict[Peer, Role])
     method: str
+    unmeasured: Sequence[str] = ()
     sent_bytes: float | None = None
     corpus_bytes: int | None = None
     with_more: Mapping[int, float] | None = None
+    unmeasured_with_more: Sequence[str] = ()
     in_nf4: Worth | None = None
 
     @property
@@ -103,7 +110,9 @@ class Homes:
     def __init__(self, job: Job, uplink_bytes_per_s: float) -> None:
         self.job = job
         self.uplink_bytes_per_s = uplink_bytes_per_s
-        self.arranger = Arranger(job.with_values({"plan.name": "data-parallel"}), elsewhere=True)
+        self.arranger = Arranger(
+            job.with_values({"plan.name": "data-parallel", "compress": Compression()}), elsewhere=True
+        )
         self._layers = len(repeated(self.arranger.model))
         self._alone: dict[tuple[Card, str], Arrangement | None] = {}
 
@@ -150,7 +159,7 @@ def predict_worth(
     frozen, weights = group.decide(cards[0], may_quantise=may_quantise)
     prediction = _with_format(group, cards, frozen, weights, as_pool=asks_for_pool)
     if looks_ahead and not asks_for_pool and prediction.worth is not None:
-        prediction = replace(prediction, with_more=_with_more(group, cards, prediction))
+        prediction = _with_more(group, cards, prediction)
     is_tight = any(friend.step_s is None or friend.offloads for friend in prediction.members[1:])
     if may_quantise and frozen != "nf4" and is_tight and prediction.alone_s is not None:
         return replace(prediction, in_nf4=_with_format(group, cards, "nf4", "quantised for the friends' sake"))
@@ -189,10 +198,11 @@ def _with_format(group: Homes, cards: Sequence[Card], frozen: str, weights: str,
     return _as_replicas(prediction, replicas, group.cluster(cards))
 
 
-def _with_more(group: Homes, cards: Sequence[Card], given: Worth) -> dict[int, float]:
-    """`Worth.with_more`. The group is doubled for as long as that helps; cards that stay idle do not count."""
+def _with_more(group: Homes, cards: Sequence[Card], given: Worth) -> Worth:
+    """Adds `Worth.with_more`. The group is doubled for as long as that helps; cards that stay idle do not count."""
     card = cards[-1]
     worths: dict[int, float] = {}
+    unmeasured: list[str] = []
     size = len(cards)
     best = given.worth or 0.0
     while size < MOST_CARDS:
@@ -203,7 +213,8 @@ def _with_more(group: Homes, cards: Sequence[Card], given: Worth) -> dict[int, f
         best = larger.worth
         working = sum(each.card == card.name and larger.roles.get(each.name) is Role.WORKER for each in larger.members)
         worths[len(cards) + max(1, working - cards.count(card))] = best
-    return worths
+        unmeasured = [each for each in larger.unmeasured if each not in given.unmeasured]
+    return replace(given, with_more=worths, unmeasured_with_more=unmeasured)
 
 
 def _stored_as(job: Job, frozen: str) -> Job:
@@ -236,7 +247,14 @@ def _as_pool(prediction: Worth, job: Job, cluster: Cluster) -> Worth:
     codecs = " and ".join(sorted({*plan.codecs.values()}))
     method = f"a pool of {layout}" + (f", which send {codecs}" if codecs else "")
     step_s = float(pool_plans.step_s(plan, cluster))
-    return replace(prediction, together_s=step_s, step_s=step_s, roles=decision.roles, method=method)
+    return replace(
+        prediction,
+        together_s=step_s * cut_steps(plan),
+        step_s=step_s,
+        roles=decision.roles,
+        method=method,
+        unmeasured=unmeasured_codecs(plan),
+    )
 
 
 def _decisions(
@@ -263,7 +281,8 @@ def _as_replicas(prediction: Worth, replicas: Mapping[Peer, Arrangement], cluste
     assert alone.order is not None
     assert together.order is not None
     choice = together.order.choice
-    sizes = Sizes(next(iter(replicas.values())).plan.blocks)
+    hosted = next(iter(replicas.values()))
+    sizes = Sizes(hosted.plan.blocks)
     return replace(
         prediction,
         sent_bytes=choice.method.sent_bytes(sizes, len(choice.workers)) / (choice.stride * choice.progress),
@@ -272,6 +291,7 @@ def _as_replicas(prediction: Worth, replicas: Mapping[Peer, Arrangement], cluste
         step_s=together.order.choice.step_s,
         roles=together.roles,
         method=together.reason or "the host trains alone",
+        unmeasured=choice.unmeasured(steps=prediction.steps, all_weights=trains_all_weights(hosted.job)),
     )
 
 

@@ -8,7 +8,7 @@ counts only against the run, and so do steps that are repeated after a rollback.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any
@@ -32,6 +32,8 @@ class SpeedUp:
 
     machine: Collection[str] = ()
     simulated_flops_per_s: Mapping[str, float] = field(default_factory=dict[str, float])
+    unmeasured: list[str] = field(default_factory=list[str], init=False)
+    """The respects in which the progress of any step was extrapolated."""
     _has_company: bool = field(default=False, init=False)
     _computed: dict[tuple[str, bool], _Computed] = field(default_factory=dict[tuple[str, bool], _Computed], init=False)
     """By worker of this machine, and by whether other machines computed meanwhile."""
@@ -57,6 +59,7 @@ class SpeedUp:
         self._last_step += steps
         self._steps += steps
         self._exact_steps += steps * fields.get("progress", 1.0)
+        self.unmeasured += [each for each in fields.get("unmeasured", ()) if each not in self.unmeasured]
         self._workload = fields.get("workload", self._workload)
         flops: Mapping[str, float] = fields.get("flops", {})
         self.add_members(flops)
@@ -93,3 +96,8 @@ class SpeedUp:
 
 def speed_up_text(speed_up: float) -> str:
     return f"about {speed_up:.2f} times as fast as this machine alone, counting all waits and lost progress"
+
+
+def unmeasured_text(respects: Sequence[str]) -> str:
+    """The warning below a worth that lies outside the measured costs in loss."""
+    return f"extrapolated: the cost in loss was not measured with {', or '.join(respects)}"

@@ -16,7 +16,7 @@ from shoal.analysis.report.metrics import reported
 from shoal.analysis.report.next_commands import Commands, after_elastic_run, after_fixed_run, end, export
 from shoal.analysis.report.overfitting import Lowest, earlier_lowest, overfitting_lines
 from shoal.analysis.report.progress import Progress, epsilon_text
-from shoal.analysis.report.speed_up import speed_up_text
+from shoal.analysis.report.speed_up import speed_up_text, unmeasured_text
 from shoal.analysis.report.task_metrics import metrics_in, metrics_text, rate_text
 from shoal.core.state import checkpoint as checkpoints
 from shoal.core.tasks import described_task
@@ -60,6 +60,7 @@ class Summary:
         left_out: the elastic run has finished without sending its model to this machine.
         work_shares: member of an elastic run → its fraction of the computation that is in the model.
         speed_up: of an elastic run over this machine alone; see `shoal.analysis.report.speed_up`.
+        unmeasured: the respects in which `speed_up` is extrapolated from the measured costs in loss.
         lowest: the lowest held-out loss, unless the last evaluation had it.
         best_checkpoint: of that step, if it was kept.
         task_metrics: the task's own, "before" training and "after" it on held-out data, and in "training".
@@ -108,6 +109,7 @@ class Summary:
     missing: Sequence[str] = field(default_factory=list)
     work_shares: Mapping[str, float] = field(default_factory=dict)
     speed_up: float | None = None
+    unmeasured: Sequence[str] = field(default_factory=list)
     lowest: Lowest | None = None
     best_checkpoint: str | None = None
     task_metrics: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
@@ -257,6 +259,8 @@ class Summary:
         rows = [("work", shares_text(self.work_shares, self.digests))] if self.work_shares else []
         if self.speed_up is not None:
             rows.append(("speed-up", speed_up_text(self.speed_up)))
+            if self.unmeasured:
+                rows.append(("", unmeasured_text(self.unmeasured)))
         return rows
 
     def _memory(self) -> list[tuple[str, str]]:
@@ -401,6 +405,7 @@ def summarize(
         task_metrics={label: values for label, values in task_metrics.items() if values},
         best_checkpoint=best_checkpoint,
         speed_up=progress.speed_up.over(seconds - progress.serving_s, step=step),
+        unmeasured=progress.speed_up.unmeasured,
         again=max([progress.again, *(e.again for e in ends)]),
         twice=max([progress.twice, *(e.twice for e in ends)]),
     )

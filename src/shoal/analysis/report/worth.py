@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 
 from shoal.analysis.predict.worth import Member, Worth
+from shoal.analysis.report.speed_up import unmeasured_text
 from shoal.cluster.cards import LAUNCH_S, MAIN_BYTES, MOST_CARDS
 from shoal.cluster.cluster import OTHER_BELOW
 from shoal.runtime.elastic.decision import Role
@@ -26,9 +27,13 @@ def worth_lines(prediction: Worth, *, uplink: str, has_data: bool) -> list[str]:
     rows += _member_rows(prediction.members)
     rows.append(("together", f"on uplinks of {uplink}: {prediction.method}"))
     rows.append(("worth", _worth_text(prediction)))
+    if prediction.unmeasured:
+        rows.append(("", unmeasured_text(prediction.unmeasured)))
     rows += _traffic_rows(prediction)
     if prediction.with_more is not None and len(prediction.members) < MOST_CARDS:
         rows.append(("with more", _more_text(prediction.members[-1].card, prediction.with_more)))
+        if prediction.unmeasured_with_more:
+            rows.append(("", unmeasured_text(prediction.unmeasured_with_more)))
     if prediction.in_nf4 is not None:
         rows.append(("in nf4", _nf4_text(prediction, prediction.in_nf4)))
     rows += [("", CAVEAT), ("", ASSUMED)]

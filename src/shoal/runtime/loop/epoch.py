@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 
@@ -87,6 +87,7 @@ class Epoch:
         baseline_from: the batches of that evaluation which a member has done already.
         evaluates_from: periodic evaluations before this step are left out, since the model lacks part of its training.
         progress: the fraction of an exact step's progress that each step is expected to make.
+        unmeasured: the respects in which that is extrapolated from the measured costs in loss.
         note: shown to the user when the epoch begins.
         fields: added to the report that announces the epoch.
     """
@@ -111,5 +112,6 @@ class Epoch:
     awaits_latecomers: bool = False
     ends_serving: Callable[[set[Peer]], bool] | None = None
     progress: float = 1.0
+    unmeasured: Sequence[str] = ()
     note: str = ""
     fields: EpochFields = field(default_factory=EpochFields)

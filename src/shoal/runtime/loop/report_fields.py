@@ -57,6 +57,7 @@ class StepFields(ContributionFields):
     local_received_bytes: NotRequired[int]
     workload: NotRequired[Mapping[str, float]]  # in an elastic run: the FLOPs of a "step" and an "evaluation"
     progress: NotRequired[float]  # in an elastic run: `Epoch.progress`
+    unmeasured: NotRequired[list[str]]  # `Epoch.unmeasured`, if there is any
     left_s: NotRequired[float | None]  # at a member that takes no steps: the workers' estimate of the time left
 
 

@@ -97,6 +97,8 @@ class StepReporter:
                 if flops := workload(self._epoch.plan, pipeline):
                     fields["workload"] = flops
                 fields["progress"] = self._epoch.progress
+                if self._epoch.unmeasured:
+                    fields["unmeasured"] = list(self._epoch.unmeasured)
             if (local_workers := self._run_options.local_workers) is not None:
                 local_rows = [row for peer, row in zip(peers, rows, strict=True) if peer in local_workers]
                 fields["local_sent_bytes"] = int(sum(row[2] for row in local_rows))

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from shoal.core.world import Peer
+from shoal.mixing.group_rule import effective_members
+from shoal.mixing.loss_costs import unmeasured
 from shoal.mixing.prices import Gradients, Method, method_of
 
 
@@ -52,6 +54,12 @@ class Choice:
     @property
     def workers(self) -> list[Peer]:
         return [peer for peer, share in self.shares.items() if share]
+
+    def unmeasured(self, *, steps: float, all_weights: bool) -> list[str]:
+        """The respects in which `progress` is extrapolated, in a run of so many `steps`."""
+        members = effective_members(self.shares.values())
+        options = self.method.options
+        return unmeasured(options, members=members, steps=steps, stride=self.stride, all_weights=all_weights)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

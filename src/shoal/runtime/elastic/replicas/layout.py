@@ -45,6 +45,7 @@ from shoal.runtime.loop.replanning import remaining
 from shoal.runtime.loop.report_fields import EpochFields
 from shoal.runtime.loop.reporting import Outcome
 from shoal.runtime.loop.stopping import Stopping
+from shoal.runtime.scripts.jobs import trains_all_weights
 from shoal.runtime.step.handshake import refuse_mismatch
 from shoal.runtime.step.setup import Executor, Parts
 from shoal.utils import registry
@@ -320,6 +321,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
             peer for peer, state in transition.states.items() if state.done == transition.step > progress[peer].seen_to
         }
         baseline_from = max(each.baseline_batches for each in progress.values())
+        choice = transition.assignment.choice
         return Epoch(
             world=self._training_world,
             plan=plan,
@@ -327,7 +329,8 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
             baseline=not transition.plan.lines or baseline_from > 0,
             baseline_from=baseline_from,
             evaluates_from=transition.repaired_at,
-            progress=transition.assignment.choice.progress,
+            progress=choice.progress,
+            unmeasured=choice.unmeasured(steps=self._job.run.steps, all_weights=trains_all_weights(self._job)),
             saves_last=finished or self._history.is_at_end,
             is_alone=len(self._world.peers) == 1,
             lacks_members=bool(decision.lacking) and not finished,

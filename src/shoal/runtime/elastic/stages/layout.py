@@ -23,6 +23,7 @@ from shoal.core.plan import Plan
 from shoal.core.state.best import latest
 from shoal.core.world import Peer, Tag, World
 from shoal.errors import FINISHED, BadMessage, NotAdmitted, PeerError, PeerLost, UserError
+from shoal.mixing.cut_costs import cut_steps, unmeasured_codecs
 from shoal.planners._problem import has_flag
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.best_model import BestModel, step_to_share
@@ -351,6 +352,8 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
             report_pending=report_pending,
             baseline=not any(each.has_baseline for each in progress.values()),
             baseline_from=max(progress[peer].baseline_batches for peer in plan.peers),
+            progress=1 / cut_steps(plan),
+            unmeasured=unmeasured_codecs(plan),
             saves_last=True,
             saves_on_change=not self._synchronous,
             is_alone=len(self._world.peers) == 1,
