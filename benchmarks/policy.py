@@ -18,7 +18,7 @@ from _timing_jobs import gpt, machines
 
 from shoal import cluster as clusters
 from shoal.analysis.predict import step_time
-from shoal.analysis.predict.policy import Policy, Search, bucket_sizes, search_of
+from shoal.analysis.predict.policy import Policy, Search, search_of
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan, Route, Segment, split
 from shoal.job import Job
@@ -75,7 +75,7 @@ def compare(job: Job, cluster: Cluster, plan: Plan) -> list[tuple[float, Policy,
 
     found = []
     for lossy in (False, True):
-        chosen = search.best(lossy=lossy, buckets=bucket_sizes(job, search.plan))
+        chosen = search.best(lossy=lossy)
         best = Policy(chosen.method, SIZES[1])
         for single in (Policy(method, size) for method in search.methods(lossy=lossy) for size in SIZES):
             if search.bound_s(single) < cost_s(best) and cost_s(single) < cost_s(best):

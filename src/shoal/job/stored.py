@@ -140,6 +140,8 @@ def _with_choices(job: Job, stored: Job) -> Job:
     values: dict[tuple[str, ...], Any] = {}
     if job.mixing.undecided and stored.mixing.policy == job.mixing.policy:
         values = {("mixing", key): value for key, value in stored.source.value(("mixing",)).items()}
+        if stored.plan.whole_replicas:
+            values["plan", "whole_replicas"] = True
         if job.mixing.policy == "fastest" and job.plan.name == stored.plan.name == AUTO:
             if leaves_codec_open(job):
                 values["compress",] = stored.source.value(("compress",))

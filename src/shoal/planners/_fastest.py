@@ -3,23 +3,22 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
 from shoal.cluster import Cluster
-from shoal.data.packing import fill_of
+from shoal.core.plan import split
 from shoal.errors import UserError
 from shoal.job import AUTO
-from shoal.job.tables import Compression
 from shoal.mixing.job_prices import steps_of, written_method
 from shoal.planners._attempts import Attempts, Solution
-from shoal.planners._baseline import one_route
 from shoal.planners._equal_replicas import NEAR, Replicas, ReplicaSearch
-from shoal.planners._estimate import estimate
 from shoal.planners._pipeline_subsets import Methods
 from shoal.planners._sites import least_step_s, single_devices, sites
-from shoal.planners._write_out import check_job, for_mean_sample, prediction, write_out
+from shoal.planners._whole_replicas import Shares, StepBounds, main_method, predicted, whole_solution
+from shoal.planners._write_out import check_job, for_mean_sample, write_out
 
 EQUAL_REPLICAS = "equal replicas"
 """Their `Plan.found_by`."""
@@ -27,6 +26,10 @@ FINALISTS = 3
 """The most layouts of equal replicas that are simulated. They differ in their depth or their method."""
 UPDATES = 1.05
 """About how much longer every simulated step is than by the formulas, which leave out the optimizer."""
+UNCUT = range(1, 2)
+CUT = range(2, sys.maxsize)
+ANY_DEPTH = range(1, sys.maxsize)
+"""The numbers of stages that replicas may have."""
 
 
 def cost_s(solution: Solution | None) -> float:
@@ -41,6 +44,8 @@ def fastest_solution(attempts: Attempts) -> Solution:
         UserError: as `Attempts.first_to_fit`.
     """
     job = attempts.job
+    if job.plan.whole_replicas and (whole := whole_replicas(attempts)) is not None:
+        return whole
     replicated = None
     if (method := written_method(job)) is not None and method.is_elastic:
         replicated, _ = equal_replicas(attempts, lambda group: [method])
@@ -58,23 +63,36 @@ def alone(attempts: Attempts) -> Solution | None:
         has_room = best is not None and best.plan.peers == part.peers and not best.plan.saves_memory
         if not has_room and least_step_s(problem, part) < cost_s(best):
             with suppress(UserError):
-                best = min(best, _uncut(attempts.within(part)), key=cost_s)
+                whole = whole_solution(attempts, attempts.job, split(attempts.job.batch.size, part.peers))
+                best = min(best, predicted(attempts, whole), key=cost_s)
     return best
 
 
-def _uncut(attempts: Attempts) -> Solution:
-    """The data-parallel plan for one device. It saves memory block by block, which a stage of operators cannot."""
+def whole_replicas(attempts: Attempts) -> Solution | None:
+    """The cheapest data-parallel plan for the `promising_shares` under the job's synchronisation, if one fits."""
     job = attempts.job
-    whole = attempts.of(job.with_values({"plan.name": "data-parallel", "compress": Compression()})).first_to_fit()
-    problem = whole.problem
-    if attempts.judge is None:
-        score = estimate(problem, one_route(problem, attempts.cluster.peers, (0, 1)))
-        score = replace(score, step_s=score.step_s * fill_of(attempts.loaded.corpus))
-        plan = replace(whole.plan, prediction=prediction(score, "estimate"))
-    else:
-        plan = attempts.judge(whole.job, attempts.cluster, whole.plan)
-    job = job.with_values({"batch": whole.job.batch, "plan.recompute": whole.job.plan.recompute})
-    return Solution(job, replace(plan, found_by="data-parallel"), problem)
+    method = main_method(job)
+    layouts = [replicas for replicas, _ in _layouts(attempts, lambda group: [method], UNCUT, math.inf)]
+    best = None
+    for shares in promising_shares(attempts, layouts):
+        with suppress(UserError):
+            whole = whole_solution(attempts, job, shares)
+            least_s = StepBounds(whole.job, attempts.cluster, whole.plan).step_s(whole.job, whole.plan)
+            if least_s * steps_of(whole.job, whole.plan) < cost_s(best):
+                best = min(best, predicted(attempts, whole), key=cost_s)
+    return best
+
+
+def promising_shares(attempts: Attempts, layouts: Sequence[Replicas]) -> list[Shares]:
+    """Those of the best of the `layouts` that have one stage, and equal ones for all devices, as the default planner
+    has: the formulas know neither gradient factors nor groups of tensors, which may make all devices pay."""
+    uncut = sorted((each for each in layouts if each.depth == 1), key=lambda each: each.rank)
+    found: list[Shares] = [{pipe.devices[0]: pipe.share for pipe in each.state.pipes} for each in uncut[:1]]
+    peers = attempts.cluster.peers
+    size = attempts.job.batch.size
+    if 1 < len(peers) <= size and split(size, peers) not in found:
+        found.append(split(size, peers))
+    return found
 
 
 def among_sites(attempts: Attempts, best: Solution | None) -> Solution:
@@ -94,20 +112,27 @@ def _best_part(attempts: Attempts, parts: Sequence[Cluster], best: Solution | No
 
 
 def equal_replicas(
-    attempts: Attempts, methods: Methods, *, least_depth: int = 1, rival_s: float = math.inf
+    attempts: Attempts,
+    methods: Methods,
+    *,
+    depths: range = ANY_DEPTH,
+    rival_s: float = math.inf,
+    bucket_of: Callable[[int], object] | None = None,
 ) -> tuple[Solution | None, list[Replicas]]:
     """The cheapest plan of equal replicas, and all layouts that were priced. Its job has the options of its method.
 
     Args:
         rival_s: a plan is made only for layouts that rank below this time.
+        bucket_of: the number of stages → ``mixing.bucket``; by default it is the job's.
     """
-    found = sorted(_layouts(attempts, methods, least_depth, rival_s), key=lambda each: each[0].rank)
+    found = sorted(_layouts(attempts, methods, depths, rival_s), key=lambda each: each[0].rank)
     finalists: dict[tuple[int, str], tuple[float, Solution]] = {}
     for replicas, search in found:
         if replicas.cost_s >= rival_s or len(finalists) == FINALISTS:  # the formulas err on the fast side
             break
         kind = replicas.depth, replicas.method.description
-        if kind not in finalists and (solution := _solution(attempts, replicas, search)) is not None:
+        bucket = attempts.job.mixing.bucket if bucket_of is None else bucket_of(replicas.depth)
+        if kind not in finalists and (solution := _solution(attempts, replicas, search, bucket)) is not None:
             rank = solution.step_s * replicas.steps * replicas.method.margin
             finalists[kind] = rank, solution
             rival_s = min(rival_s, rank / UPDATES)
@@ -116,7 +141,7 @@ def equal_replicas(
 
 
 def _layouts(
-    attempts: Attempts, methods: Methods, least_depth: int, rival_s: float
+    attempts: Attempts, methods: Methods, depths: range, rival_s: float
 ) -> Iterator[tuple[Replicas, ReplicaSearch]]:
     """Those of each memory setting, since a more frugal one may allow shorter pipelines, or more devices."""
     has_any = False
@@ -125,7 +150,7 @@ def _layouts(
             return
         search = ReplicaSearch(job, problem, attempts.loaded.model, methods)
         fitting = set[str]()
-        for depth in (depth for depth in search.depths if depth >= least_depth):
+        for depth in (depth for depth in search.depths if depth in depths):
             attempts.progress(f"planning replicas of {depth} stages" if depth > 1 else "planning replicas")
             for pipes in search.pipes(depth):
                 has_any = True
@@ -137,11 +162,11 @@ def _layouts(
             return
 
 
-def _solution(attempts: Attempts, replicas: Replicas, search: ReplicaSearch) -> Solution | None:
+def _solution(attempts: Attempts, replicas: Replicas, search: ReplicaSearch, bucket: object) -> Solution | None:
     """None if the layout turns out not to fit, or the job cannot run with it."""
     job = search.job
-    if replicas.method != written_method(job):
-        table = {**replicas.method.table, "bucket": job.mixing.bucket}
+    if (replicas.method, bucket) != (written_method(job), job.mixing.bucket):
+        table = {**replicas.method.table, "bucket": bucket}
         job = job.with_values({"mixing": type(job.mixing).model_validate(table)})
     problem = search.problem
     draft = replicas.state.draft

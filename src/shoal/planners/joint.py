@@ -3,9 +3,11 @@
 Plans are ranked by their time for the progress of one exact step, with the prices of an elastic run. The candidates are
 
 1. the exact plan of ``auto``;
-2. equal replicas, which sum gradients in one or two hops, or stream deltas;
+2. equal replicas, with the methods of an elastic run;
 3. pipelines, and equal replicas of pipelines, with each codec at their cuts, unless the job names one, and with
-   schedules that hide the transfers.
+   schedules that hide the transfers;
+4. the best replicas that hold the whole model, and all devices with equal shares, refined by the search of the
+   data-parallel planner over all methods, bucket sizes and groups of tensors.
 
 The result is a job with the chosen ``[mixing]``, ``[compress]`` and schedule. It names no device: ``auto`` finds the
 placement again, also on the cluster of a resumed run.
@@ -15,24 +17,36 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from shoal.cluster import Cluster
+from shoal.core.plan import Plan
 from shoal.errors import UserError
-from shoal.job import AUTO, Job
+from shoal.job import Job
 from shoal.job.stored import leaves_codec_open
-from shoal.job.tables import USUAL_BUCKET, Compression, Mix
+from shoal.job.tables import Compression, Mix
 from shoal.mixing.cut_costs import CUT_CODECS, codec_steps, coded_cuts
 from shoal.mixing.explanation import description, explanation
 from shoal.mixing.job_prices import margin_of, methods_for, steps_of
-from shoal.mixing.prices import ADAPTIVE, POLICY_OPTIONS
+from shoal.mixing.prices import ADAPTIVE, FACTORS, POLICY_OPTIONS
 from shoal.planners._attempts import Attempts, Solution
 from shoal.planners._candidates import tried
 from shoal.planners._equal_replicas import Replicas
-from shoal.planners._fastest import alone, among_sites, cost_s, equal_replicas
+from shoal.planners._fastest import (
+    ANY_DEPTH,
+    CUT,
+    alone,
+    among_sites,
+    cost_s,
+    equal_replicas,
+    promising_shares,
+    whole_replicas,
+)
 from shoal.planners._scoring import Judge
+from shoal.planners._whole_replicas import Shares, bucket_sizes, whole_solution
 
 CUTTER = "op-fence"
 """The planner that tries the codecs, if the cluster is small enough for it."""
@@ -40,9 +54,18 @@ SCHEDULES = ("1f1b", "eager-1f1b", "deep-1f1b")
 """The default, and those that are tried in its place, because they hide transfers at the cost of memory."""
 SCHEDULE_GAIN = 1.5
 """The most that another schedule is assumed to gain."""
-LARGE_MODEL = 128e6
-LARGE_BUCKET = 64 << 20
-"""For equal replicas with at least `LARGE_MODEL` trainable parameters. Each bucket costs messages and an update."""
+
+
+class Refiner(Protocol):
+    """The search over methods, bucket sizes and groups of tensors for one data-parallel plan."""
+
+    def refined(self, *, lossy: bool, rival_s: float) -> Mix | None:
+        """The best ``[mixing]``; None unless it ranks below `rival_s`."""
+        ...
+
+
+RefinerOf = Callable[[Job, Cluster, Plan], Refiner]
+"""Takes a plan with one bucket per parameter, which sends factors where they are fewer bytes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,9 +87,17 @@ class Comparison:
 
 
 def compare(
-    job: Job, cluster: Cluster, *, judge: Judge | None, progress: Callable[[str], None] = lambda doing: None
+    job: Job,
+    cluster: Cluster,
+    *,
+    judge: Judge | None,
+    refiner_of: RefinerOf | None = None,
+    progress: Callable[[str], None] = lambda doing: None,
 ) -> Comparison:
     """Make the choice of the job's policy.
+
+    Args:
+        judge, refiner_of: both simulate. Without them the formulas choose.
 
     Raises:
         UserError: the job cannot be planned.
@@ -78,8 +109,9 @@ def compare(
         plain = plain.with_values({"compress": Compression(name="none", both_losses=job.compress.both_losses)})
     attempts = Attempts(plain, cluster, None, judge, progress=progress)
     single = alone(attempts)
-    search = _Search(attempts, among_sites(attempts, single))
+    search = _Search(attempts, among_sites(attempts, single), refiner_of)
     search.try_replicas(plain, POLICY_OPTIONS["lossless"])
+    search.try_whole_replicas(lossy=False)
     exact = search.best
     if is_lossy:
         search.try_replicas(plain, POLICY_OPTIONS["fastest"])
@@ -87,13 +119,17 @@ def compare(
         jobs = [*(plain.with_values({"compress": each}) for each in codecs), plain]
         search.tune(search.try_replicated_pipelines, jobs)
         search.tune(search.try_pipelines, jobs)
+        search.try_whole_replicas(lossy=True)  # last, since a strong rival saves its many simulations
     chosen = search.best
+    if chosen.job.plan.whole_replicas and margin_of(chosen.job, chosen.plan) == 1:
+        exact = chosen
     values = {
         "mixing": chosen.job.mixing,
         "mixing.policy": job.mixing.policy,
         "mixing.reason": _reason(chosen, exact, single),
         "compress": chosen.job.compress,
         "plan.schedule": chosen.job.plan.schedule,
+        "plan.whole_replicas": chosen.job.plan.whole_replicas,
     }
     return Comparison(job=job.with_values(values), chosen=chosen, exact=exact, alone=single, layouts=search.layouts)
 
@@ -101,31 +137,45 @@ def compare(
 class _Search:
     """Keeps the `best` plan so far, and the `layouts` of equal replicas."""
 
-    def __init__(self, attempts: Attempts, best: Solution) -> None:
+    def __init__(self, attempts: Attempts, best: Solution, refiner_of: RefinerOf | None) -> None:
         self._attempts = attempts
+        self._refiner_of = refiner_of
+        self._refiners: dict[frozenset[tuple[str, int]], Refiner] = {}
         self.best = best
         self.layouts: list[Replicas] = []
 
-    def try_replicas(self, job: Job, fixed: Mapping[str, Any], *, least_depth: int = 1) -> float:
+    def try_replicas(self, job: Job, fixed: Mapping[str, Any], *, depths: range = ANY_DEPTH) -> float:
         """Returns the best one's rank without the cost of its codec; by the formulas, if they show that it loses."""
-        bucket = job.mixing.bucket
-        if bucket in (AUTO, USUAL_BUCKET):
-            is_large = sum(layer.trainable_numel for layer in self.best.problem.graph.layers) >= LARGE_MODEL
-            bucket = LARGE_BUCKET if is_large else USUAL_BUCKET
+        nbytes = sum(each.nbytes for each in self._attempts.loaded.model.parameters() if each.requires_grad)
+
+        def bucket_of(depth: int) -> int | list[int]:
+            return bucket_sizes(job, nbytes / depth)[0]
+
         try:
-            attempts = self._attempts.of(job.with_values({"mixing": Mix(name=ADAPTIVE, bucket=bucket)}))
+            attempts = self._attempts.of(job.with_values({"mixing": Mix(name=ADAPTIVE, bucket=bucket_of(1))}))
         except UserError:
             return math.inf
         methods = partial(methods_for, job, fixed)
-        solution, layouts = equal_replicas(attempts, methods, least_depth=least_depth, rival_s=_rank(self.best))
+        solution, layouts = equal_replicas(
+            attempts, methods, depths=depths, rival_s=_rank(self.best), bucket_of=bucket_of
+        )
         self.layouts += layouts
         if solution is None:
             return min((each.rank / codec_steps(job, each.depth - 1) for each in layouts), default=math.inf)
         self.best = min(self.best, solution, key=_rank)
         return _rank(solution) / codec_steps(job, coded_cuts(solution.plan))
 
+    def try_whole_replicas(self, *, lossy: bool) -> None:
+        """Refine the promising ones. Each result is then planned as its run will plan it."""
+        attempts = self._attempts
+        for shares in promising_shares(attempts, self.layouts) if self._refiner_of else ():
+            with suppress(UserError):
+                if (mixing := self._refiner(shares).refined(lossy=lossy, rival_s=_rank(self.best))) is not None:
+                    job = attempts.job.with_values({"mixing": mixing, "plan.whole_replicas": True})
+                    self.best = min(self.best, whole_replicas(attempts.of(job)) or self.best, key=_rank)
+
     def try_replicated_pipelines(self, job: Job) -> float:
-        return self.try_replicas(job, POLICY_OPTIONS["fastest"], least_depth=2)
+        return self.try_replicas(job, POLICY_OPTIONS["fastest"], depths=CUT)
 
     def try_pipelines(self, job: Job) -> float:
         """The same for plans with summed gradients."""
@@ -154,6 +204,16 @@ class _Search:
         for job in others:
             if rank < _rank(self.best):
                 attempt(job.with_values({"plan.schedule": schedule}))
+
+    def _refiner(self, shares: Shares) -> Refiner:
+        assert self._refiner_of is not None
+        key = frozenset(shares.items())
+        if key not in self._refiners:
+            job = self._attempts.job
+            whole = whole_solution(self._attempts, job.with_values({"mixing": Mix(**FACTORS.table, bucket=1)}), shares)
+            fitting = whole.job.with_values({"mixing": job.mixing})
+            self._refiners[key] = self._refiner_of(fitting, whole.problem.cluster, whole.plan)
+        return self._refiners[key]
 
 
 def _rank(solution: Solution) -> float:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -24,6 +25,7 @@ from shoal.mixing.job_prices import written_method
 from shoal.mixing.loss_costs import steps_per_exact_step
 from shoal.mixing.prices import FACTORS, GRADIENTS, RING, Deltas, Gradients, Method, allowed_methods
 from shoal.planners import planning
+from shoal.planners._whole_replicas import StepBounds
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
 from shoal.runtime.preparation.defaults import open_defaults
 
@@ -46,7 +48,7 @@ def chosen(folder: Path, on: Cluster, *, lossy: bool = True, used_bytes: float =
     """The policy for steps that compute for 1 s, with 4 MB of gradients, most of which are ready last."""
     plan = made.plan(on, [100_000, 100_000, 800_000], flops=1e9, batch=2)
     plan = replace(plan, costs=replace(plan.costs, memory_bytes=used_bytes))
-    return Search(made.job(folder, f"run.steps={steps}"), on, plan).best(lossy=lossy, buckets=[1 << 20])
+    return Search(made.job(folder, f"run.steps={steps}", 'mixing.bucket="1 MiB"'), on, plan).best(lossy=lossy)
 
 
 def test_fast_links_get_plain_all_reduce(tmp_path: Path) -> None:
@@ -120,11 +122,11 @@ def test_the_choice_is_shown_stored_and_kept(shoal: Callable[..., Ran], job_file
     settings = [word for each in (*WIDE, 'mixing={policy="fastest"}', "run.sample=0") for word in ("--set", each)]
     arguments = (job_file, "--cluster", cluster, *settings)
     assert "with plain all-reduce it would take" in shoal("plan", *arguments).out
-    with pytest.warns(Notice, match="gradients in int4"):
+    with pytest.warns(Notice, match="with plain all-reduce it would take"):
         assert shoal("simulate", *arguments, "--runs", tmp_path, "--steps", 2).status == 0
     stored = load_stored(file := next(tmp_path.glob("*/1/job.toml"))).mixing
     cluster.write_text(pair("100 Gbps"))
-    with pytest.warns(Notice, match="gradients in int4"):
+    with pytest.warns(Notice, match=re.escape(stored.reason)):
         ran = shoal("simulate", *arguments, "--runs", tmp_path, "--steps", 4, "--resume")
     assert ran.status == 0, ran.err
     assert load_stored(file).mixing == stored and load_stored(file).run.steps == 4
@@ -144,9 +146,9 @@ def test_both_planners_print_the_cost_in_steps_without_the_margin(tmp_path: Path
 
 def test_an_elastic_run_is_offered_only_the_methods_that_it_can_use(tmp_path: Path) -> None:
     on = clusters.parse(pair("1 Gbps"))
-    search = Search(made.job(tmp_path), on, made.plan(on, [1000], flops=1e9, batch=2))
-    everything = [*allowed_methods({}, search.group, can_stream=True, elastic=False)]
-    elastic = [*allowed_methods({}, search.group, can_stream=True)]
+    group = StepBounds(made.job(tmp_path), on, made.plan(on, [1000], flops=1e9, batch=2)).group
+    everything = [*allowed_methods({}, group, can_stream=True, elastic=False)]
+    elastic = [*allowed_methods({}, group, can_stream=True)]
     assert RING in everything and RING not in elastic
     assert elastic == [method for method in everything if method.is_elastic]
     for method in everything:

@@ -2,8 +2,8 @@
 
 Candidates are simulated in timing mode, and ranked by the time that they need for the progress of one exact step. That
 is their step time, times the steps that a codec, a late sum or local steps cost (`shoal.mixing.prices`). A group pays
-for its codec in proportion to its elements. `shoal.planners.joint` chooses for ``plan.name = "auto"``. For a
-data-parallel job, the search has three rounds:
+for its codec in proportion to its elements. The search is made for a data-parallel job, and for the replicas that
+`shoal.planners.joint` finds for ``plan.name = "auto"``. It has three rounds:
 
 1. one method for all tensors;
 2. other bucket sizes for the best methods;
@@ -16,32 +16,26 @@ A candidate is not simulated if its computation or its bytes alone make it slowe
 from __future__ import annotations
 
 import glob
-import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
 from shoal.analysis.predict.buckets._groups import Groups
 from shoal.analysis.predict.step import step_time
-from shoal.analysis.predict.workload import Workload
 from shoal.cluster import Cluster
-from shoal.compress import parse
 from shoal.core.plan import BlockSpec, Plan
 from shoal.core.state.layout import block_bytes, join_blocks
 from shoal.job import AUTO, Job
-from shoal.job.tables import USUAL_BUCKET, Mix
+from shoal.job.tables import Mix
 from shoal.mixing.explanation import description, explanation
-from shoal.mixing.group_links import Group, Sizes
 from shoal.mixing.job_prices import margin_of, method_steps, methods_for, steps_of
 from shoal.mixing.loss_costs import CODECS
 from shoal.mixing.prices import FACTORS, POLICY_OPTIONS, RING, Deltas, Gradients, Method
 from shoal.planners import planning, sync
 from shoal.planners._bytes import state_bytes_per_element
-from shoal.planners._collectives import per_byte_s
-from shoal.planners._links import LinkCosts
-from shoal.planners._replica_links import network_of
+from shoal.planners._whole_replicas import StepBounds, bucket_sizes
 from shoal.planners.joint import Comparison, compare
 from shoal.simulation.jobs.evaluator import judge, rehearsed
 from shoal.simulation.jobs.steady_state import CROWDED, messages
@@ -52,8 +46,6 @@ MARGIN = 0.005
 """A candidate must be faster by this fraction to replace an earlier one, which is simpler or more exact."""
 FINALISTS, NEAR = 3, 1.2
 """Bucket sizes are tuned for at most this many methods, if they cost at most this multiple of the best."""
-BUCKET_COUNTS = (8, 1, 2, 4, 16, 32)
-"""The model is divided into about this many buckets; the first count is used to compare methods."""
 EARLY_SHARES = (0.25, 0.5, 0.75)
 """The shares of the elements, in the order of their gradients, that are tried with a more exact codec."""
 OTHER_PLANNER = 'other choices need plan.name = "auto" or "data-parallel"'
@@ -89,28 +81,41 @@ class Search:
         self._numel = {single.slices[0].name: single.slices[0].numel for single in plan.blocks}
         self._total = sum(self._numel.values()) or 1
         self._factored = frozenset(single.slices[0].name for single in plan.blocks if single.rows)
-        self.compute_s = max(map(sum, Workload.of(job, cluster, plan).micros.values()))
-        direct = self.group.network.workers.all_reduce_s(1.0)
-        self._per_byte_s = min(direct, per_byte_s(LinkCosts(cluster), plan.peers))
+        self._bounds = StepBounds(job, cluster, plan)
+        sizes = bucket_sizes(job, sum(map(block_bytes, plan.blocks)))
+        self.buckets = [tuple(size) if isinstance(size, list) else size for size in sizes]
+        """The bucket sizes that are tried."""
         self.step_s: dict[Policy, float] = {}
         """The step time of each simulated candidate."""
         self._plans: dict[Policy, Plan] = {}
         self._factors: dict[Policy, float] = {}
 
-    def best(self, *, lossy: bool, buckets: Sequence[int | tuple[int, ...]]) -> Policy:
-        """The policy with the lowest `rank_s` that was found. `buckets` are the sizes to try."""
-        best = Policy(RING, buckets[0])
-        self.rank_s(best)
-        best = self._cheapest(best, [Policy(method, buckets[0]) for method in self.methods(lossy=lossy)], slack=NEAR)
-        near = [each for each in sorted(self.step_s, key=self.rank_s) if self.rank_s(each) <= NEAR * self.rank_s(best)]
-        best = self._cheapest(best, [replace(each, bucket=size) for each in near[:FINALISTS] for size in buckets[1:]])
-        coded = [each for each in self.step_s if _is_divisible(each.method)]
+    def best(self, *, lossy: bool) -> Policy:
+        """The policy with the lowest `rank_s` that was found."""
+        first, *others = self.buckets
+        self.rank_s(Policy(RING, first))
+        policies = [Policy(method, first) for method in self.methods(lossy=lossy)]
+        best = self._cheapest(Policy(RING, first), policies, slack=NEAR)
+        summed = sorted((each for each in policies if each in self.step_s and _is_summed(each)), key=self.rank_s)
+        near = [each for each in summed if self.rank_s(each) <= NEAR * self.rank_s(best)]
+        best = self._cheapest(best, [replace(each, bucket=size) for each in near[:FINALISTS] for size in others])
+        coded = [each for each in self.step_s if lossy and _is_divisible(each)]
         return self._cheapest(best, list(self._split(min(coded, key=self.rank_s)))) if coded else best
+
+    def refined(self, *, lossy: bool, rival_s: float) -> Mix | None:
+        """As `shoal.planners.joint.Refiner`. Its rivals are ranked without the CPU time of their messages."""
+        policies = [Policy(method, self.buckets[0]) for method in self.methods(lossy=lossy)]
+        if min(map(self._least_s, policies)) >= (1.0 - MARGIN) * rival_s:
+            return None
+        best = self.best(lossy=lossy)
+        if self.step_s[best] * self._factor(best) >= (1.0 - MARGIN) * rival_s:
+            return None
+        return best.job(self._job).mixing
 
     def methods(self, *, lossy: bool) -> list[Method]:
         """The methods that fit, the more exact ones first. The formulas choose the period of streamed deltas."""
         fixed = POLICY_OPTIONS["fastest" if lossy else "lossless"]
-        allowed = [*methods_for(self._job, fixed, self.group, elastic=False)] if self.plan.blocks else [RING]
+        allowed = [*methods_for(self._job, fixed, self._bounds.group, elastic=False)] if self.plan.blocks else [RING]
         streamed = sorted((each for each in allowed if isinstance(each, Deltas)), key=self._formula_s)
         methods = [*(each for each in allowed if isinstance(each, Gradients)), *streamed[:1]]
         return sorted(filter(self._fits, methods), key=lambda each: each.margin)
@@ -121,7 +126,7 @@ class Search:
             job = policy.job(self._job)
             plan = self.plan_of(policy)
             is_short = job.simulate.jitter == "none" and messages(plan) <= CROWDED
-            if is_short and isinstance(policy.method, Gradients):
+            if is_short and _is_summed(policy):
                 self.step_s[policy] = rehearsed(job, self._cluster, plan, STEPS).step_s
             else:
                 self.step_s[policy] = step_time(job, self._cluster, plan, "rehearsal").step_s
@@ -130,23 +135,12 @@ class Search:
     def ranked_s(self, policy: Policy, step_s: float) -> float:
         """The `rank_s` of `policy` if its step takes `step_s`, plus the CPU time of its messages."""
         plan = self.plan_of(policy)
-        if policy not in self._factors:
-            job = policy.job(self._job)
-            self._factors[policy] = steps_of(job, plan) * margin_of(job, plan)
-        return (step_s + Groups(plan).handling(plan.blocks)) * self._factors[policy]
+        blocks = plan.blocks if _is_summed(policy) else plan.blocks[:1]  # a round of deltas spans all buckets
+        return (step_s + Groups(plan).handling(blocks)) * self._factor(policy)
 
     def bound_s(self, policy: Policy) -> float:
         """A lower bound of `rank_s`."""
-        if isinstance(policy.method, Deltas):
-            return self.ranked_s(policy, policy.method.step_s(self.group))
-        codecs = {method: parse(method.codec) for method in (policy.method, policy.other)}
-        nbytes = sum(
-            codecs[policy.other if piece.name in policy.apart else policy.method].nbytes(piece.numel, 4)
-            for single in self.plan.blocks
-            for piece in single.slices
-            if not self._by_factors(policy, single)
-        )
-        return self.ranked_s(policy, max(self.compute_s, nbytes * self._per_byte_s))
+        return self.ranked_s(policy, self._bounds.step_s(policy.job(self._job), self.plan_of(policy)))
 
     def plan_of(self, policy: Policy) -> Plan:
         if policy in self._plans:
@@ -171,7 +165,7 @@ class Search:
         return explanation(
             description(job, plan),
             step_s=self.step_s[policy],
-            compute_s=self.compute_s,
+            compute_s=self._bounds.compute_s,
             steps=steps_of(job, plan),
             rivals={} if policy.method == RING else {"with plain all-reduce": plain_s},
         )
@@ -187,19 +181,23 @@ class Search:
         simulated = (each for each in (best, *candidates) if each in self.step_s)
         return next(each for each in simulated if self.rank_s(each) <= (1.0 + MARGIN) * least_s)
 
-    @cached_property
-    def group(self) -> Group:
-        return Group(
-            sizes=Sizes(self.plan.blocks),
-            network=network_of(self._cluster, self.plan.peers),
-            shares=[route.share for route in self.plan.routes],
-            stride=1,
-            compute_s=self.compute_s,
-            last_pass_s=0.0,
-        )
+    def _factor(self, policy: Policy) -> float:
+        """Its steps per exact step, times its margin."""
+        if policy not in self._factors:
+            job = policy.job(self._job)
+            self._factors[policy] = steps_of(job, self.plan_of(policy)) * margin_of(job, self.plan_of(policy))
+        return self._factors[policy]
+
+    def _least_s(self, policy: Policy) -> float:
+        """A lower bound of the step times the `_factor` of `policy`, and of each `_split` of it."""
+        factor = 1.0 if _is_divisible(policy) else self._factor(policy)
+        if _is_divisible(policy) and 0 < len(self._factored) < len(self._numel):
+            policy = replace(policy, apart=self._factored, other=FACTORS)
+        return factor * self._bounds.step_s(policy.job(self._job), self.plan_of(policy))
 
     def _formula_s(self, method: Method) -> float:
-        return method.step_s(self.group) * method_steps(self._job, method, self.group.shares)
+        group = self._bounds.group
+        return method.step_s(group) * method_steps(self._job, method, group.shares)
 
     def _by_factors(self, policy: Policy, single: BlockSpec) -> bool:
         return bool(single.rows) and policy.method_of(single.slices[0].name) == FACTORS
@@ -226,9 +224,14 @@ class Search:
         return all(costs.memory_of(p) + extra <= self._cluster.device(p).memory_bytes for p in self.plan.peers)
 
 
-def _is_divisible(method: Method) -> bool:
-    """Whether some tensors could use `method` with a more exact codec."""
-    return isinstance(method, Gradients) and method.codec != "none" and not method.late
+def _is_summed(policy: Policy) -> bool:
+    return isinstance(policy.method, Gradients)
+
+
+def _is_divisible(policy: Policy) -> bool:
+    """Whether some tensors could use its method with a more exact codec."""
+    method = policy.method
+    return isinstance(method, Gradients) and method.codec != "none" and not method.late and not policy.apart
 
 
 def search_of(job: Job, cluster: Cluster, progress: Progress = lambda *_: None) -> Search:
@@ -238,16 +241,7 @@ def search_of(job: Job, cluster: Cluster, progress: Progress = lambda *_: None) 
         UserError: the job cannot be planned.
     """
     fitted = planning.fit(Policy(FACTORS, 1).job(job), cluster)
-    return Search(fitted.job, cluster, fitted.plan, progress)
-
-
-def bucket_sizes(job: Job, plan: Plan) -> list[int | tuple[int, ...]]:
-    """The bucket sizes to try: the job's own, if it sets any."""
-    given = job.mixing.bucket
-    if given not in (AUTO, USUAL_BUCKET):
-        return [tuple(given) if isinstance(given, list) else int(given)]
-    nbytes = max(1, sum(map(block_bytes, plan.blocks)))
-    return [1 << math.ceil(math.log2(max(1.0, nbytes / count))) for count in BUCKET_COUNTS]
+    return Search(fitted.job.with_values({"mixing": job.mixing}), cluster, fitted.plan, progress)
 
 
 def chooses_placement(job: Job, cluster: Cluster) -> bool:
@@ -257,7 +251,10 @@ def chooses_placement(job: Job, cluster: Cluster) -> bool:
 
 def joint_comparison(job: Job, cluster: Cluster, progress: Progress, *, rehearse: bool = True) -> Comparison:
     """For a job that `chooses_placement`. Raises `UserError` if it cannot be planned."""
-    return compare(job, cluster, judge=judge if rehearse else None, progress=partial(progress, 0, 0))
+    if not rehearse:
+        return compare(job, cluster, judge=None, progress=partial(progress, 0, 0))
+    refiner_of = partial(Search, progress=progress)
+    return compare(job, cluster, judge=judge, refiner_of=refiner_of, progress=partial(progress, 0, 0))
 
 
 def with_policy(job: Job, cluster: Cluster, *, progress: Progress = lambda *_: None) -> Job:
@@ -273,5 +270,5 @@ def with_policy(job: Job, cluster: Cluster, *, progress: Progress = lambda *_: N
         why = "there is one worker" if len(cluster.peers) == 1 else OTHER_PLANNER
         return job.with_values({"mixing.reason": f"{RING.description}: {why}"})
     search = search_of(job, cluster, progress)
-    best = search.best(lossy=name == "fastest", buckets=bucket_sizes(job, search.plan))
+    best = search.best(lossy=name == "fastest")
     return best.job(job, policy=name, reason=search.reason(best))

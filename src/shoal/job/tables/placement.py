@@ -25,6 +25,12 @@ class Planning(StrategyTable):
         min_length=1,
         description="Pipeline schedule, which orders the micro-batches: one of `shoal list schedule`.",
     )
+    whole_replicas: bool | None = Field(
+        default=None,
+        examples=[True],
+        description='Written into a run\'s job if mixing.policy has chosen not to cut the model. "auto" then chooses'
+        " only the devices and their shares, as long as the model fits into several.",
+    )
     objective: Literal["time", "dollars"] = Field(
         default="time",
         description='What mixing.name = "auto" minimises: step time, or cost per step at the cluster file\'s prices.',
