@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
@@ -13,10 +14,14 @@ import typer
 from shoal.cli.completion import complete_run
 from shoal.cli.launching import launch_and_exit
 from shoal.cli.options import AsJson, ElasticRun, JsonLines
+from shoal.errors import UserError
 from shoal.launcher.spec import Elastic, JoinSource, LaunchSpec
+from shoal.utils.system import quoted
 from shoal.utils.terminal import echo
 from shoal.utils.waiting import waiting
 
+SUMMARY_S = 30.0
+"""How long a run may take to write its summary once its workers have exited."""
 LEAVE_EXAMPLES = "\b\nExample:\n  shoal leave"
 END_EXAMPLES = "\b\nExamples:\n  shoal end\n  shoal end runs/job-open/1   after you have left it"
 PEERS_EXAMPLES = "\b\nExample:\n  shoal peers"
@@ -53,7 +58,8 @@ def end(
 
     If this machine has left the run, it returns to tell them. If they have finished, it gets their model instead.
     """
-    from shoal.runtime.roster.credentials import NetworkFolder, active_run, find, is_going_on
+    from shoal.runtime.loop.reporting import except_for
+    from shoal.runtime.roster.credentials import NetworkFolder, active_run, find
 
     folder = find(None).folder if run is None else run
     network = NetworkFolder(folder)
@@ -62,11 +68,31 @@ def end(
     if (active := active_run(identity)) is None:
         source = JoinSource(invitation=str(folder), ends=True)
         launch_and_exit(LaunchSpec(source=source, placement=Elastic()), as_json=as_json)
-    NetworkFolder(active.folder).request_ending()
     with waiting("ending the run", silent=as_json):
-        while is_going_on(active.folder):
-            time.sleep(0.1)
-    echo(json.dumps({"kind": "ended", "folder": str(active.folder)}) if as_json else f"ended {active.folder}")
+        unreached = _end_active(active.folder)
+    if as_json:
+        echo(json.dumps({"kind": "ended", "folder": str(active.folder), "unreached": unreached}))
+    else:
+        echo(f"ended {active.folder}, {except_for(unreached)}" if unreached else f"ended {active.folder}")
+
+
+def _end_active(folder: Path) -> Sequence[str]:
+    """Have the workers in `folder` end their run. Returns the members that they could not tell."""
+    from shoal.analysis.report.summary import Summary
+    from shoal.runtime.roster.credentials import NetworkFolder, is_going_on
+    from shoal.runtime.worker import RunFolder
+
+    earlier = Summary.read(RunFolder(folder))
+    NetworkFolder(folder).request_ending()
+    while is_going_on(folder):
+        time.sleep(0.1)
+    deadline = time.monotonic() + SUMMARY_S
+    while (summary := Summary.read(RunFolder(folder))) == earlier and time.monotonic() < deadline:
+        time.sleep(0.1)
+    if summary is None or summary == earlier or summary.status == "failed" or summary.end_command:
+        problem = "this machine has left the run, and may not have told the others"
+        raise UserError(problem, file=str(folder), hint=f"type: shoal end {quoted(str(folder))}")
+    return summary.unreached
 
 
 def peers(run: ElasticRun = None, as_json: AsJson = False) -> None:

@@ -288,6 +288,11 @@ class World(Protocol):
         ...
 
     @property
+    def departed(self) -> tuple[Peer, ...]:
+        """The peers that have told this one that they leave an elastic run, and have not returned."""
+        ...
+
+    @property
     def founder(self) -> bool:
         """Whether this peer may train without having met a member: it began the run, or returns with a checkpoint."""
         ...

@@ -65,6 +65,10 @@ class WorldView:
         self._world.depart()
 
     @property
+    def departed(self) -> tuple[Peer, ...]:
+        return self._world.departed
+
+    @property
     def founder(self) -> bool:
         return self._world.founder
 

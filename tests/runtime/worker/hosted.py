@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import math
 import os
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
@@ -34,6 +35,8 @@ class Session:
     outcomes: dict[Peer, Outcome] = field(default_factory=dict)
     errors: dict[Peer, UserError] = field(default_factory=dict)
     reports: list[tuple[Peer, Report]] = field(default_factory=list)
+    told_at: list[float] = field(default_factory=list)
+    """The time of each report."""
     ended_at: dict[Peer, float] = field(default_factory=dict)
 
     def fields(self, peer: Peer, kind: str) -> list[dict[str, Any]]:
@@ -79,10 +82,14 @@ class Members:
 
         async def program(world: World) -> None:
             me = world.me
+            stop_s = (leaves or {}).get(me, math.inf)
+            if me in session.ended_at:  # its user has started it again
+                stop_s = math.inf
             options: dict[str, Any] = {"local_workers": (me,)} if hosted else {}
 
             def tell(report: Report) -> None:
                 session.reports.append((me, report))
+                session.told_at.append(world.now())
                 self.on_report(me, report)
 
             try:
@@ -95,7 +102,7 @@ class Members:
                     cluster=self.cluster,
                     shards=self.shards.get(me),
                     tell=tell,
-                    should_stop=lambda: world.now() >= (leaves or {}).get(me, 1e9),
+                    should_stop=lambda: world.now() >= stop_s,
                     serve=me in serving,
                     is_host=me == self.cluster.peers[0],
                     keep_s=keep_s,

@@ -132,9 +132,10 @@ def test_newcomers_are_admitted_at_any_time_without_aborting_a_step(founder: str
 
 @pytest.mark.parametrize("went_on_alone", [False, True])
 def test_a_member_that_returns_to_a_restarted_founder_enters_its_epoch_under_a_new_mark(went_on_alone: bool) -> None:
-    """Under the founder's first mark, it would take that epoch for a later part of its own, or drop its messages."""
-    mark = first_members("a").mark
-    memberships = {"a": Members(4, ("a",), 20, mark), "b": Members(1, ("a", "b"), 9, mark)}
+    """Under the mark of the founder's first launch, it would take that epoch for a later part of its own, or drop its
+    messages."""
+    mark, new_mark = (first_members("a", launch).mark for launch in range(2))
+    memberships = {"a": Members(4, ("a",), 20, new_mark), "b": Members(1, ("a", "b"), 9, mark)}
     rosters = dict[str, Roster]()
 
     def send(source: str, to: str, text: str) -> None:

@@ -21,6 +21,7 @@ from shoal.analysis.report.task_metrics import metrics_in, metrics_text, rate_te
 from shoal.core.state import checkpoint as checkpoints
 from shoal.core.tasks import described_task
 from shoal.data.accounting import Accounting
+from shoal.runtime.loop.reporting import except_for
 from shoal.runtime.processes.messages import Failure
 from shoal.runtime.worker import Outcome, RunFolder
 from shoal.utils.files import write_whole
@@ -57,6 +58,7 @@ class Summary:
         missing: the members of a finished elastic run that are not known to have its model.
         ended_by: the host, if it has ended the elastic run for all members.
         end_command: does that, if this machine is the host and has left the others in the run.
+        unreached: the members that the host could not tell that it has ended the run.
         left_out: the elastic run has finished without sending its model to this machine.
         work_shares: member of an elastic run → its fraction of the computation that is in the model.
         speed_up: of an elastic run over this machine alone; see `shoal.analysis.report.speed_up`.
@@ -121,6 +123,7 @@ class Summary:
     left_out: bool = False
     held_out_bits_per_byte: float | None = None
     bits_per_byte_before: float | None = None
+    unreached: Sequence[str] = field(default_factory=list)
 
     def write(self, folder: RunFolder) -> None:
         """Write ``summary.json`` atomically."""
@@ -229,7 +232,8 @@ class Summary:
 
     def _others(self) -> list[tuple[str, str]]:
         if self.ended_by:
-            return [("ended", f"by {self.ended_by}, for all members")]
+            scope = except_for(self.unreached) if self.unreached else "for all members"
+            return [("ended", f"by {self.ended_by}, {scope}")]
         if not self.end_command:
             return []
         return [
@@ -397,6 +401,7 @@ def summarize(
         rounds=max([0, *(e.rounds for e in ends)]),
         member_rounds=next((e.member_rounds for e in ends), {}),
         missing=sorted({progress.overall.machines.get(peer, peer) for e in ends[:1] for peer in e.missing}),
+        unreached=sorted({peer for e in ends for peer in e.unreached}),
         ended_by=progress.overall.machines.get(ended_by, ended_by),
         left_out=left_out,
         end_command=end(commands, folder) if goes_on else "",

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from shoal.core.state import checkpoint
 from shoal.errors import Notice, UserError
 from shoal.launcher.events import Emit, Note, Phase, Prompt, phase
 from shoal.launcher.internal import connecting, running
@@ -20,6 +21,7 @@ from shoal.launcher.internal.resources import limits_of
 from shoal.launcher.invitation_texts import reply_text
 from shoal.launcher.job_settings import PLANNING, all_overrides, function_name
 from shoal.launcher.spec import Elastic, JobSource, JoinSource, LaunchSpec
+from shoal.runtime.elastic.closing import NOTHING_TO_END
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.lending.dispatcher import Dispatcher
 from shoal.runtime.lending.loans import Loans
@@ -28,7 +30,7 @@ from shoal.runtime.members import hosting, joining, known_runs
 from shoal.runtime.members.member import may_train_alone
 from shoal.runtime.members.reachability import Reach
 from shoal.runtime.members.visit import REPLY_WAIT_S
-from shoal.runtime.preparation.prepare import Prepared, cannot_write
+from shoal.runtime.preparation.prepare import Prepared, cannot_write, read
 from shoal.runtime.processes.forkserver import ForkServer
 from shoal.runtime.processes.processes import STOPPED, Ending
 from shoal.runtime.roster.credentials import NetworkFolder, noted
@@ -87,7 +89,7 @@ def join(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
     with phase(emit, "looking for a member of the run") as tell:
         prepared = _prepare_member(spec, invitation, folder, tell, emit)
     if prepared is None:
-        emit(Note("no other member answers, so there is nothing to end", {"kind": "unanswered"}))
+        emit(Note(NOTHING_TO_END, {"kind": "unanswered"}))
         return 0
     if spec.source.lent and prepared.job.data.private:
         raise UserError("a lent machine offers no private data", hint="to take part, use `shoal join`")
@@ -108,8 +110,8 @@ def join(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
 def _prepare_member(
     spec: LaunchSpec, invitation: Invitation | None, folder: RunFolder | None, tell: Tell, emit: Emit
 ) -> Prepared | None:
-    """`folder` is this machine's folder of the run, if it has been a member. None if it came to end a run in which no
-    member answers."""
+    """`folder` is this machine's folder of the run, if it has been a member. None if it came to end a run that cannot
+    be going on."""
     source = spec.source
     placement = spec.placement
     assert isinstance(source, JoinSource) and isinstance(placement, Elastic)
@@ -134,8 +136,8 @@ def _prepare_member(
     if folder is not None:
         options = {"label": placement.name, **machine, **member, **inputs}
         rejoined = joining.prepare_rejoin(folder, invitation=invitation, **download, **options)
-        if source.ends:
-            return rejoined
+        if rejoined is None and source.ends and not _may_be_called(folder):
+            return None
         return rejoined or joining.prepare_alone(folder, **options)
     assert invitation is not None
     label = placement.name or joining.this_machine()
@@ -144,6 +146,14 @@ def _prepare_member(
         invitation, label=label, reach=reach, check=check, **machine, **inputs, **download
     )
     return joining.prepare_joined(downloaded, label=label, runs=spec.runs, **machine, **member)
+
+
+def _may_be_called(folder: RunFolder) -> bool:
+    """Whether members that do not answer may be training behind routers, from where they would call this machine."""
+    if not NetworkFolder(folder.root).former_members():
+        return False
+    steps = checkpoint.committed(folder.checkpoints)
+    return not steps or steps[-1] < read(folder).job.run.steps
 
 
 def _read_invitation(emit: Emit) -> Invitation:
@@ -176,7 +186,7 @@ def in_open_run(
         if limit := Reach.stored(network.reach).upload_bytes_per_s:
             text = f"this machine uploads at most {show_bandwidth(limit)} in this run; --upload-limit none lifts that"
             recorder.note(text, {"kind": "upload_limit", "bytes_per_s": limit})
-        if _continues_alone(prepared) and network.contacts():
+        if _continues_alone(prepared) and network.contacts() and not network.is_ending():
             recorder.note("no other member answers: continuing alone, and merging with members that appear")
             if network.is_host and network.former_members():
                 recorder.note(

@@ -3,16 +3,21 @@ whether the host wants to end the run early."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from shoal.core.world import Peer
 from shoal.runtime.elastic.layout import MemberContext
 from shoal.runtime.elastic.reports import Reports, final_holders, servers
-from shoal.runtime.loop.reporting import Report
+from shoal.runtime.loop.reporting import Report, except_for
+from shoal.utils.text import names
 
 RECONNECT_DEADLINES = 5
-"""The time, in multiples of ``run.peer_deadline``, in which a host that has woken up reconnects to the others."""
+"""The time, in multiples of ``run.peer_deadline``, in which a member that has woken up or was started again reconnects
+to the others. Those behind routers must call it."""
 MAY_HAVE_FINISHED = "the other members do not answer, and may have finished the run; looking for them"
+FINISHED_APART = "the others have finished with another model while they were cut off; this machine keeps its own"
+NOTHING_TO_END = "no other member answers, so there is nothing to end"
 
 
 class RunEnding:
@@ -29,7 +34,49 @@ class RunEnding:
         self._has_failed = False
         """Whether a failure has ended the epoch since that meeting."""
         self._expects_until = 0.0
-        """The time until which a host that has lost all other members waits to meet them again."""
+        """The time until which this member, which is without the others, waits to meet them again."""
+        self._came_to_end = False
+        """Whether it was started only to end the run, and has met no other member since."""
+
+    def record_start(self) -> None:
+        """The checkpoint is loaded. Members that were in the run when it was saved may have gone on."""
+        local_workers = self._run_options.local_workers
+        if local_workers is None or not self._run_options.resume or self._run_options.is_kept:
+            return
+        self._came_to_end = self._run_options.ends_run()
+        may_repeat_steps = self._unreached(local_workers) and not self._history.has_final_model
+        if self._came_to_end or may_repeat_steps:
+            self._expect_others()
+
+    def _expect_others(self) -> None:
+        self._expects_until = self._world.now() + RECONNECT_DEADLINES * self._member.job.run.peer_deadline
+
+    def _unreached(self, present: Iterable[Peer]) -> tuple[Peer, ...]:
+        """The members that are not `present`, but may be training."""
+        attendance = self._history.attendance
+        absent = attendance.members.keys() - {*attendance.departed, *present}
+        return tuple(sorted(peer for peer in absent if not self._run_options.is_expelled(peer)))
+
+    def _others(self, peers: Iterable[Peer]) -> set[Peer]:
+        """Those of `peers` that are on other machines."""
+        return {*peers} - {self._world.me, *(self._run_options.local_workers or ())}
+
+    @property
+    def postpones_meeting(self) -> bool:
+        """Whether the host should wait for the others before it ends the run, since it would do so only for itself."""
+        return self.expects_others and self._run_options.ends_run() and not self._others(self._world.peers)
+
+    def end_for_all(self, host: Peer, reports: Reports[Any], step: int) -> None:
+        """Record and announce that `host` has ended the run for the members that have sent these `reports`."""
+        unreached = self._unreached(reports)
+        self._history.attendance.add_departures(reports)
+        if self._came_to_end:
+            failed = f"no other member answers, so the run was not ended; {names(unreached)} may train on"
+            self._member.note(failed if unreached else NOTHING_TO_END, step)
+            return
+        self._history.record_ending(host, unreached)
+        scope = f", {except_for(unreached)}" if unreached else " for all members"
+        self._member.note(f"{host} has ended the run{scope}", step)
 
     def wishes_to_end(self) -> bool:
         """Whether this member's user has asked to end the run. The caller must put the answer into its report."""
@@ -37,7 +84,8 @@ class RunEnding:
         return self._has_reported_ending
 
     def poll(self) -> None:
-        """Ask for a meeting if the host wishes to end the run."""
+        """Record who has left, and ask for a meeting if the host wishes to end the run."""
+        self._history.attendance.add_departures(self._world.departed)
         if not self._has_reported_ending and self._run_options.ends_run():
             self._member.monitor.renew("the host ends the run")
 
@@ -49,6 +97,7 @@ class RunEnding:
         attendance = self._history.attendance
         for report in reports.values():
             attendance.merge(report.progress.attendance)
+        attendance.add_departures(self._world.departed, returned={*self._world.peers} - {*self._world.departed})
         if hosts := tuple(peer for peer, report in reports.items() if report.wishes.is_host):
             attendance.hosts = hosts
         elif not attendance.hosts and self._run_options.keep_s and reports.keys().isdisjoint(self._member.plan.peers):
@@ -61,13 +110,12 @@ class RunEnding:
         self._record_servers(reports)
 
     def _record_servers(self, reports: Reports[Any]) -> None:
-        world = self._world
         run_options = self._run_options
-        others = reports.keys() - {world.me, *(run_options.local_workers or ())}
-        if others:
+        if others := self._others(reports):
             self._expects_until = 0.0
+            self._came_to_end = False
         elif run_options.is_host and self._has_failed and not all(map(run_options.is_expelled, self._serving)):
-            self._expects_until = world.now() + RECONNECT_DEADLINES * self._member.job.run.peer_deadline
+            self._expect_others()
             self._member.note(MAY_HAVE_FINISHED)
         keepers = {peer for peer in others if reports[peer].wishes.keeps and run_options.is_host}
         self._serving = keepers | (servers(reports) & others)
@@ -76,7 +124,7 @@ class RunEnding:
 
     @property
     def expects_others(self) -> bool:
-        """Whether this host should not yet finish alone, since the others may have finished with another model."""
+        """Whether this member should not yet finish alone, since the others may have finished with another model."""
         return self._world.now() < self._expects_until and not self._run_options.should_stop()
 
     @property

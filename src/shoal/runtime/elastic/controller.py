@@ -7,7 +7,7 @@ at any point starts this over.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +16,7 @@ from typing import Generic
 from shoal.core.world import Members, Peer
 from shoal.errors import LACKS_MEMBERS, PeerError, PeerLost, UserError
 from shoal.runtime.elastic.clock import RegroupClock
-from shoal.runtime.elastic.closing import RunEnding
+from shoal.runtime.elastic.closing import FINISHED_APART, RunEnding
 from shoal.runtime.elastic.decision import Decision, OrderT, Role, bypass_reason
 from shoal.runtime.elastic.departure import Departure
 from shoal.runtime.elastic.lapses import Lapses
@@ -36,7 +36,7 @@ from shoal.runtime.elastic.views import without_bypassed
 from shoal.runtime.hooks.federation import has_sites, members_needed
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.epoch import Epoch
-from shoal.runtime.loop.lifecycle import Phase
+from shoal.runtime.loop.lifecycle import Phase, Signal
 from shoal.runtime.loop.membership import Membership
 from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.stopping import Stopping
@@ -81,12 +81,17 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         self._layout.rules.block_order = self._supply and self._supply.order
         if measures:
             await self._member.monitor.links.survey()
+        self._ending.record_start()
 
     # ------------------------------------------------------------------------------------------------- between epochs
 
     async def enter(self, last: Parts | None) -> Epoch | None:
         world = self._world
         while world.me in world.peers:
+            if self._ending.postpones_meeting:
+                self._member.show_wait("waiting for the other members to call, in order to end the run")
+                if await self._clock.await_change(lambda: not self._ending.expects_others):
+                    continue
             match await self._begin(last):
                 case Epoch() as epoch:
                     self._is_training = True
@@ -112,6 +117,8 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         stock = Stock() if self._supply is None else await self._supply.report()
         meeting = EpochMeeting(self._member, layout, last)
         reports = await meeting.reports(await layout.report(last, replace(self._report(), stock=stock)))
+        if rivals := layout.rival_holders(reports):
+            return self._part_from(rivals)
         self._learn_from(reports)
         decider = layout.rules.decider(reports)
         decision = await meeting.decision(reports, self._previous, decider)
@@ -149,8 +156,21 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         replica is saved as its member leaves."""
         if self._layout.is_sharded:
             await self._layout.move(last, reports, decision, decider)
-        self._history.record_ending(decision.ended_by)
-        self._member.note(f"{decision.ended_by} has ended the run for all members", decision.step)
+        self._ending.end_for_all(decision.ended_by, reports, decision.step)
+
+    def _part_from(self, rivals: Collection[Peer]) -> Idle:
+        """Wait for an epoch in which only one final model is left. A rival whose user may have exported its model
+        leaves with it. Any other gives its model up."""
+        self._member.monitor.stop()
+        if self._world.me not in rivals:
+            return Idle()
+        if self._run_options.is_kept or self._run_options.serve:
+            self._member.note(FINISHED_APART)
+            self._departure.dismiss()
+        else:
+            self._history.record(Signal.MODEL_SUPERSEDED)
+            self._member.monitor.renew("this member has finished with another model")
+        return Idle()
 
     def _stop_supply(self) -> None:
         """Stop the transfers of data shards, which would disturb a meeting's measurement of the links."""
@@ -289,10 +309,12 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         return await self._clock.await_change(lambda: world.now() > deadline)
 
     async def postpones_end(self) -> bool:
-        if not self._ending.expects_others:
-            return False
-        self._member.show_wait("looking for the other members, which may have finished the run")
-        return await self._clock.await_change(lambda: not self._ending.expects_others)
+        if self._ending.expects_others:
+            self._member.show_wait("looking for the other members, which may have finished the run")
+            if await self._clock.await_change(lambda: not self._ending.expects_others):
+                return True
+        self._history.attendance.add_departures(self._world.peers)  # for the last checkpoint
+        return False
 
     def _begin_waiting(self) -> None:
         if self._waiting_since is None:
@@ -406,7 +428,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         record = self._history.attendance
         goes_on = world.me not in world.peers and bool({*world.peers} - {*(self._run_options.local_workers or ())})
         outcome = replace(outcome, work=dict(record.work), ended_by=self._history.ended_by, goes_on=goes_on)
-        outcome = self._layout.outcome(outcome)
+        outcome = self._layout.outcome(replace(outcome, unreached=self._history.unreached))
         if not has_sites(self._member.job):
             return outcome
         return replace(outcome, rounds=record.rounds, member_rounds=dict(sorted(record.members.items())))

@@ -13,6 +13,7 @@ from dataclasses import replace
 from shoal.core.world import Members, Peer, Work, World
 from shoal.errors import PeerLost
 from shoal.job import Job
+from shoal.runtime.elastic.closing import FINISHED_APART
 from shoal.runtime.elastic.meeting import has_begun
 from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.history import History
@@ -138,7 +139,7 @@ class ResultKeeper:
 
     def _show_waits(self, report: Report) -> None:
         """Show only waits and failed saves. The user has seen the other reports when the run first finished."""
-        if report.kind in ("waiting", "unsaved"):
+        if report.kind in ("waiting", "unsaved") or report.fields.get("text") == FINISHED_APART:
             self._run_options.tell(report)
 
     def _announce(self) -> None:

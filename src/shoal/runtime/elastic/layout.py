@@ -125,6 +125,10 @@ class ElasticLayout(ABC, Generic[HeldT, OrderT]):
         """Why another member's `report` does not fit this run; empty if it does."""
         return ""
 
+    def rival_holders(self, reports: Reports[HeldT]) -> list[Peer]:
+        """The members that have another final model than the one that the others are to get."""
+        return []
+
     def addendum(self, reports: Reports[HeldT]) -> HeldT | None:
         """The state that `report` has left out, if these `reports` show that it is needed; otherwise None. Either all
         members have an addendum, or none."""

@@ -23,6 +23,7 @@ class Attendance:
     Args:
         rounds: in a run with private data, the rounds that have changed the global model.
         members: everybody who has been in the run → the number of those rounds that had its update.
+        departed: those of them that are known to have stopped, unlike those that were lost or left behind.
         complete: the members that have the model after `complete_at` steps, when the run finished.
         hosts: the workers of the machine that has begun the run, whose user wants its result.
         work: member → its FLOPs in the first `work_to` steps of this member's model.
@@ -30,6 +31,7 @@ class Attendance:
 
     rounds: int = 0
     members: dict[Peer, int] = field(default_factory=dict[Peer, int])
+    departed: tuple[Peer, ...] = ()
     complete: tuple[Peer, ...] = ()
     complete_at: int = -1
     hosts: tuple[Peer, ...] = ()
@@ -38,6 +40,9 @@ class Attendance:
 
     def add_members(self, peers: Iterable[Peer]) -> None:
         self.members = dict.fromkeys(peers, 0) | self.members
+
+    def add_departures(self, peers: Iterable[Peer], *, returned: Iterable[Peer] = ()) -> None:
+        self.departed = tuple(sorted({*self.departed, *peers} - {*returned}))
 
     def add_round(self, contributors: Iterable[Peer]) -> None:
         self.rounds += 1
@@ -74,6 +79,7 @@ class Attendance:
         """A member that was away has lower counts than those who stayed."""
         self.rounds = max(self.rounds, other.rounds)
         self.hosts = self.hosts or other.hosts
+        self.add_departures(other.departed)
         if other.work_to > self.work_to:
             self.adopt_work(other)
         for peer, rounds in other.members.items():

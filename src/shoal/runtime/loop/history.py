@@ -107,6 +107,8 @@ class History:
         self.eval_loss: float | None = None
         self.evaluation: Mapping[str, Any] = {}
         """In an elastic run, the fields of the last report of an evaluation."""
+        self.unreached: Sequence[Peer] = ()
+        """As in `Outcome`."""
         self.ended_by = ""
         """The host, if it has ended the elastic run for all members."""
         self.has_server = False
@@ -150,8 +152,9 @@ class History:
         self.outdate_checkpoint()
         self.interval.reopen()
 
-    def record_ending(self, host: Peer) -> None:
+    def record_ending(self, host: Peer, unreached: Sequence[Peer]) -> None:
         self.ended_by = host
+        self.unreached = unreached
 
     def record_servers(self, others: Collection[Peer]) -> None:
         self.has_server = bool(others)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, cast, overload
 
 from shoal.runtime.loop import report_fields as schema
+from shoal.utils.text import names
 
 Kind = Literal[
     "start",
@@ -123,6 +124,7 @@ class Outcome:
         missing: the members of a finished elastic run that are not known to have its last checkpoint.
         work: member of an elastic run → its FLOPs in the model that this worker has ended with.
         ended_by: the host, if it has ended the elastic run for all members.
+        unreached: the members that it could not tell.
         goes_on: this worker has left an elastic run in which other machines remain.
         left_out: the elastic run has finished without sending its model to this worker, which was on standby.
     """
@@ -146,6 +148,7 @@ class Outcome:
     ended_by: str = ""
     goes_on: bool = False
     left_out: bool = False
+    unreached: Sequence[str] = ()
 
     @property
     def is_unfinished(self) -> bool:
@@ -154,3 +157,8 @@ class Outcome:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "missing", tuple(self.missing))  # it is a list after JSON
+
+
+def except_for(unreached: Sequence[str]) -> str:
+    """Qualifies the statement that the host has ended a run, if there are `Outcome.unreached` members."""
+    return f"except for {names(unreached)}, which did not answer and may train on"

@@ -112,12 +112,16 @@ class PeerWorld(ABC):
             self.roster.depart()
 
     @property
+    def departed(self) -> tuple[Peer, ...]:
+        return () if self.roster is None else tuple(sorted(self.roster.departed))
+
+    @property
     def founder(self) -> bool:
         return self.roster is None or self.roster.founder
 
     def rejoin(self) -> None:
         if self.roster is not None:
-            self._past.clear()  # a founder's membership always has the same mark
+            self._past.clear()  # it may be admitted under a mark that it has had before
             self.roster.rejoin()
 
     def renew(self) -> int | None:

@@ -5,6 +5,7 @@ Peers either start together at a rendezvous (`run_process`) or join one by one (
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import closing, nullcontext
 from dataclasses import replace
@@ -37,6 +38,7 @@ async def take_part(
     links: Links,
     known: Mapping[Peer, str] | None = None,
     founder: bool = False,
+    launch: str = "",
     elastic: bool = True,
     site: Site | None = None,
     device: torch.device | None = None,
@@ -73,6 +75,7 @@ async def take_part(
         elastic=elastic,
         site=site,
         founder=founder,
+        launch=launch,
         device=device,
         gpu=gpu_of(device),
         trace=trace or Trace(span_limit=0, on_event=lambda event: None),
@@ -100,12 +103,12 @@ def run_open(
 
     async def live() -> T:
         if host is None:
-            return await take_part(program, settings, links=links(), device=device, **more)
+            return await take_part(program, settings, links=links(), launch=secrets.token_hex(4), device=device, **more)
         store, me, workers = host
         with closing(await meet(store, me=me, peers=workers, deadline=settings.start_deadline)) as meeting:
             meeting.host = store.host  # whatever interface the user has chosen for other machines
             both = HostLinks(links(), Mesh(meeting, Streams(), pin=has_streams(device)))
-            return await take_part(program, settings, links=both, device=device, **more)
+            return await take_part(program, settings, links=both, launch=store.attempt, device=device, **more)
 
     return _run(live, device, settings.threads)
 

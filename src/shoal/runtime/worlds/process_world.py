@@ -60,6 +60,7 @@ class ProcessWorld(PeerWorld):
         first: the initial members; empty when joining a run in progress.
         site: where this peer may use fast links; None, on all peers alike, for nowhere.
         founder: as for `Roster`.
+        launch: as for `first_members`.
         gpu: the device if it is a GPU; the calling thread must have entered it.
         trace: receives the event log, and spans for the lanes, ``"send"`` and ``"wait"``.
         predicted: the predicted link to each peer.
@@ -80,6 +81,7 @@ class ProcessWorld(PeerWorld):
         elastic: bool,
         site: Site | None = None,
         founder: bool = False,
+        launch: str = "",
         device: torch.device,
         gpu: Gpu | None,
         trace: Trace,
@@ -87,7 +89,7 @@ class ProcessWorld(PeerWorld):
         seconds: Callable[[Work], float] | None = None,
     ) -> None:
         loop = asyncio.get_running_loop()
-        members = first_members(first) if elastic and first else Members(0, tuple(first) or (links.me,))
+        members = first_members(first, launch) if elastic and first else Members(0, tuple(first) or (links.me,))
         inbox = Inbox(loop, links.me, members, deadline=settings.wait_deadline, open=elastic)
         self._all = TaskGroup(loop)
         super().__init__(links.me, members, inbox, trace, self._all, settings.seed, {})

@@ -73,10 +73,23 @@ class Join:
 
 @dataclass(frozen=True, slots=True)
 class Arrive:
-    """`peer` asks to take part at `at` seconds: for the first time, or again."""
+    """`peer` asks to take part at `at` seconds: for the first time, or again.
+
+    One that `resumes` is the host or has a checkpoint. It begins alone if it can call nobody.
+    """
 
     peer: str
     at: float
+    resumes: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Router:
+    """`peer` can call the others, but cannot be called unless a third member introduces the caller. It calls a member
+    that has started `redial_s` later. Connections that a partition has ended come back without that delay."""
+
+    peer: str
+    redial_s: float = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +166,7 @@ class FullDisk:
     seconds: float
 
 
-Fault = Crash | Freeze | Delay | Leave | Join | Arrive | Part | Partition | Strain | FullDisk
+Fault = Crash | Freeze | Delay | Leave | Join | Arrive | Router | Part | Partition | Strain | FullDisk
 
 
 def epochs(peers: Iterable[Peer], planned: Iterable[Fault]) -> list[Members]:

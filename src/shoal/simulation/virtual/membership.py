@@ -10,11 +10,13 @@ from shoal.runtime.worlds.membership.ballot import first_members
 from shoal.runtime.worlds.membership.roster import Roster
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.delivery import Address
-from shoal.simulation.virtual.faults import Arrive, Fault, Part
+from shoal.simulation.virtual.faults import Arrive, Fault, Part, Router
 from shoal.simulation.virtual.worker import SimulatedWorker, Supervisor
 
 CONNECT_S = 0.05
 """Seconds that two mutually reachable workers take to connect."""
+INTRODUCTION_S = 0.5
+"""Seconds that two workers take to connect through a third."""
 
 
 class SimulatedMembership:
@@ -26,25 +28,38 @@ class SimulatedMembership:
         self._run, self._loop, self._settings = run, run.loop, settings
         self._first = first_members(peers)
         self._met: dict[tuple[Peer, Peer], Address] = {}  # (worker, peer) → the incarnation of the peer it last met
+        self._redial_s: dict[Peer, float] = {}  # of the peers behind routers
+        self._resuming = set[Peer]()
         for fault in faults:
             if isinstance(fault, Arrive):
-                self._loop.at(fault.at, run.arrive, fault.peer)
+                self._loop.at(fault.at, self._arrive, fault)
+            elif isinstance(fault, Router):
+                self._redial_s[fault.peer] = fault.redial_s
             elif isinstance(fault, Part):
                 self._loop.at(fault.at, self._ask_to_leave, fault.peer)
+
+    def _arrive(self, arrival: Arrive) -> None:
+        (self._resuming.add if arrival.resumes else self._resuming.discard)(arrival.peer)
+        self._run.arrive(arrival.peer)
 
     def welcome(self, worker: SimulatedWorker[Any], address: str) -> None:
         """Set up a worker that is starting. Its roster passes `address` on, but connections do not need it."""
         begins = self._loop.time() == 0.0 and worker.peer in self._first.peers
+        resumes = worker.peer in self._resuming
+        members = self._first if begins else None
+        if resumes and all(other.peer in self._redial_s for other in self._run.running()):
+            members = first_members([worker.peer], self._loop.time())
         world = worker.world
         world.roster = Roster(
             self._loop,
             worker.peer,
-            self._first if begins else None,
+            members,
             send=world.note,
             on_broken=world.interrupt,
             patience=self._settings.wait_deadline,
             welcome=self._settings.start_deadline,
             address=lambda: address,
+            founder=resumes,
         )
         worker.address.take = world.receive
         if begins:
@@ -53,8 +68,19 @@ class SimulatedMembership:
             for other in self._run.running():
                 self._met[worker.peer, other.peer], self._met[other.peer, worker.peer] = other.address, worker.address
         else:
-            world.members = Members(0, (worker.peer,))
-            self._later(worker)
+            world.members = members or Members(0, (worker.peer,))
+            self._loop.at(self._loop.time() + CONNECT_S, self._call_members, worker)
+
+    def _call_members(self, worker: SimulatedWorker[Any]) -> None:
+        """Connect `worker`, which has just started. The first member that it meets introduces it to the others."""
+        others = [other for other in self._run.running() if other is not worker]
+        delays = [self._redial_s.get(other.peer, 0.0) for other in others]
+        if not (first_s := min(delays, default=0.0)):
+            self.reconnect(worker)
+            return
+        now = self._loop.time()
+        self._loop.at(now + first_s, self._connect, (worker, others[delays.index(first_s)]))
+        self._loop.at(now + first_s + INTRODUCTION_S, self.reconnect, worker)
 
     def reconnect(self, worker: SimulatedWorker[Any]) -> None:
         """Connect `worker` to every worker that it can reach."""

@@ -62,7 +62,7 @@ class Supervisor(Protocol):
         ...
 
     def arrive(self, peer: Peer) -> None:
-        """Start `peer` as a newcomer to an elastic run, unless it is running."""
+        """Start `peer` in an elastic run, unless it is running."""
         ...
 
     def lose(self, workers: Sequence[SimulatedWorker[Any]], gone: SimulatedWorker[Any], why: str) -> None:

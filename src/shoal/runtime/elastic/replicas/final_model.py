@@ -18,7 +18,8 @@ from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import BadMessage, UserError
 from shoal.runtime.elastic.contents import Content, Download
 from shoal.runtime.elastic.participant import Participant
-from shoal.runtime.elastic.reports import MemberLinks
+from shoal.runtime.elastic.replicas.member_state import MemberState, have_trained_apart, sides_of
+from shoal.runtime.elastic.reports import MemberLinks, Reports, final_holders
 from shoal.runtime.elastic.transfers import fetch, quickest, serve
 from shoal.runtime.step.state_transfer import TransferProgress, only_tensor
 
@@ -26,6 +27,31 @@ FINAL_MODEL = "final-model"
 RECEIVED = "final-model-received"
 WEIGHTS = "weights"
 COPY = Work("copy", lane="update", slow=True)
+
+
+def rival_holders(reports: Reports[MemberState]) -> list[Peer]:
+    """The members that have finished the run apart from the others, with a model of their own.
+
+    A model that is kept or served may have been exported, so it is never merged with another. The run's result is such
+    a model: that of the host's side, or else of the largest.
+    """
+    states = {peer: reports[peer].held for peer in final_holders(reports)}
+    announced = {peer for peer in states if reports[peer].progress.is_kept or reports[peer].wishes.serves}
+    sides = [*sides_of(states).values()]
+    if len(sides) < 2 or not announced:
+        return []
+
+    def with_ancestors(side: Mapping[Peer, MemberState]) -> set[Peer]:
+        lines = next(iter(side.values())).lines
+        return {peer for peer, state in states.items() if state.line in lines}
+
+    def standing(side: Mapping[Peer, MemberState]) -> tuple[bool, bool, int]:
+        peers = with_ancestors(side)
+        return bool(peers & announced), any(states[peer].is_host for peer in peers), len(peers)
+
+    result = max(sides, key=standing)
+    rivals = {peer for side in sides if side is not result and have_trained_apart(side, result) for peer in side}
+    return sorted(rivals)
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ from shoal.runtime.elastic.notices import LeaderNotice
 from shoal.runtime.elastic.participant import Participant, TrainerParticipant
 from shoal.runtime.elastic.replicas.assignment import Assignment, recovery_of, settled
 from shoal.runtime.elastic.replicas.fault_watch import FaultWatch
+from shoal.runtime.elastic.replicas.final_model import rival_holders
 from shoal.runtime.elastic.replicas.forecast import ReplicaForecast
 from shoal.runtime.elastic.replicas.lineage import Lineage, abridged, completed
 from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, must_repeat
@@ -167,6 +168,9 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         state = report.held
         fits = len(state.met) == len(self._participant(last).blocks) and (state.line == NEW) == (state.drawn is None)
         return "" if fits else "not of this model"
+
+    def rival_holders(self, reports: Reports[MemberState]) -> list[Peer]:
+        return rival_holders(reports)
 
     def addendum(self, reports: Reports[MemberState]) -> MemberState | None:
         return self._lineage.addendum(_held(reports))

@@ -236,6 +236,11 @@ def heads_of(reports: Mapping[Peer, MemberState]) -> list[str]:
     return [line for line in sides if line == furthest or not _is_abandoned(sides[line], sides[furthest])]
 
 
+def have_trained_apart(side: Mapping[Peer, MemberState], other: Mapping[Peer, MemberState]) -> bool:
+    """Whether either of two lineages of `sides_of` has taken a step since they split."""
+    return _since_split(side, other)[0] > 0 or _since_split(other, side)[0] > 0
+
+
 def _is_abandoned(side: Mapping[Peer, MemberState], furthest: Mapping[Peer, MemberState]) -> bool:
     """Whether the members of one lineage have trained little since their split from the `furthest` one."""
     samples, seconds = _since_split(side, furthest)

@@ -77,10 +77,15 @@ class Notifier:
                 wait.set_exception(error)
 
 
-def first_members(peers: Iterable[Peer]) -> Members:
-    """The initial membership of an elastic run."""
+def first_members(peers: Iterable[Peer], *launch: object) -> Members:
+    """The initial membership of an elastic run.
+
+    Args:
+        launch: distinguishes this start of `peers` from their earlier ones. Other members may still have the mark of
+            those, and an epoch with the same mark counts as the continuation of one's own steps.
+    """
     members = tuple(sorted(peers))
-    return Members(0, members, 0, mark_of(0, members))
+    return Members(0, members, 0, mark_of(0, members, *launch))
 
 
 def without(members: Members, absent: Collection[Peer]) -> Members:
@@ -94,11 +99,6 @@ def rank(members: Members) -> tuple[int, int, int]:
 def mark_of(epoch: int, *about: object) -> int:
     """A number that identifies a membership, and is larger for a later epoch."""
     return (epoch << 32) + int.from_bytes(hashlib.sha256(repr(about).encode()).digest()[:4], "big")
-
-
-def has_first_mark(members: Members) -> bool:
-    """Whether nothing has failed since `first_members`."""
-    return members.mark >> 32 == 0
 
 
 def listed(members: Members) -> list[Any]:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from shoal.core.world import Members, Peer
-from shoal.runtime.worlds.membership.ballot import has_first_mark, rank
+from shoal.runtime.worlds.membership.ballot import rank
 
 EMPTY_NOTE: Mapping[str, Any] = {
     "members": None,
@@ -70,13 +70,6 @@ class PeerView:
         if members is None or reported is None or not members.bypassed:
             return False
         return reported.epoch < members.epoch and self.me in reported.peers
-
-    def may_have_used_mark(self, reported: Members | None) -> bool:
-        """Whether a guest that has `reported` its own membership may know this one's mark from earlier work. A founder
-        begins with the same mark each time that it starts."""
-        if self.members is None or reported is None:
-            return False
-        return has_first_mark(self.members) and reported.epoch > 0
 
     def there(self) -> set[Peer]:
         """The members that are known to be connected and still in this membership."""

@@ -79,6 +79,8 @@ class Roster:
         founder: bool = False,
     ) -> None:
         self.founder = founder or members is not None
+        self.departed = set[Peer]()
+        """The peers that have said that they are leaving, and have not connected again."""
         self._loop = loop
         self._me = me
         self._patience = patience
@@ -214,6 +216,7 @@ class Roster:
     def met(self, peer: Peer) -> None:
         """Handle a new connection to `peer`."""
         self.here.add(peer)
+        self.departed.discard(peer)
         self._wait.met(peer)
         self._notes.begin(peer)
         self._notify(peer)
@@ -248,6 +251,7 @@ class Roster:
         """Handle the normal exit of `peer`. Peers that still need it notice when they wait for it."""
         if self._view.is_member(peer) or peer in self._view.elsewhere:
             self._wait.finished = peer
+        self.departed.add(peer)
         self._view.gone(peer)
         self._consider()
 
@@ -261,6 +265,8 @@ class Roster:
         if self._over or peer not in self.here or not self._notes.is_new(peer, note["n"]):
             return
         self._notes.learn(peer, note["where"], self.here)
+        if peer in note["leavers"]:
+            self.departed.add(peer)
         reported = None if note["members"] is None else members_of(note["members"])
         self._compare(peer, reported, note["absent"])
         if reported is not None and reported == self.members:
@@ -279,10 +285,6 @@ class Roster:
         elif reported is not None:
             self._view.restarted.discard(peer)
         self._view.knocks(peer, bool(note["knocks"]), note["with"])
-        if peer in self._view.guests and self._view.may_have_used_mark(reported):
-            self._progress.tear(
-                NOBODY, f"{peer!r} returns from before a restart"
-            )  # so that the next epoch has a new mark
         if not self._view.is_member(peer):
             self._notify(peer)  # its view of this membership may be outdated, so that it asks the wrong coordinator
         if (proposal := note["ask"]) is not None and not self._view.precedes_bypass(reported):
@@ -404,7 +406,7 @@ class Roster:
             return
         if self.founder:
             if all(self._me < sibling for sibling in self._siblings):
-                self._adopt(first_members([self._me]))
+                self._adopt(first_members([self._me], self._loop.time()))
                 for peer in sorted(self.here):
                     self._notify(peer)
         elif (failure := self._wait.failure()) is not None:
