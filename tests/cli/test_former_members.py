@@ -47,10 +47,10 @@ def test_a_former_machine_is_expelled_with_all_its_workers(network: NetworkFolde
     show(network, *friend)
     show(network, MemberView(peer=workers[0], part="member"), MemberView(peer="guest-gggggggg", part="guest"))
     show(network)
-    assert shoal("peers").out.splitlines()[-1] == "left: friend-aaaaaaaa"
+    assert shoal("peers").out.splitlines()[-1].split() == [workers[0], "(2", "devices)", "left"]
     assert shoal("expel", "friend").status == 0
     assert (network.expelled().keys(), network.revoked()) == ({"aaaaaaaa", "bbbbbbbb"}, ["invitati"])
-    assert "left" not in shoal("peers").out
+    assert shoal("peers").out.endswith("expelled\n")
 
 
 def test_a_present_member_takes_precedence_over_a_former_namesake(network: NetworkFolder, shoal: Shoal) -> None:
@@ -92,7 +92,7 @@ def test_a_member_that_was_expelled_while_away_cannot_return(
     until(joined, "step")
     friend.run("leave")
     joined.communicate()
-    while "left: friend-" not in node_a.run("peers"):
+    while not json.loads(node_a.run("peers", "--json"))["left"]:
         until(host, "step")
 
     assert json.loads(node_a.run("expel", "friend", "--json"))["revoked"] == [invitation["name"]]

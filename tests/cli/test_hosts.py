@@ -47,7 +47,7 @@ def engine_bytes(run: Path) -> list[int]:
 def rows_when(machine: Machine, ready: Callable[[list[str]], bool]) -> list[str]:
     """The members' rows of `shoal peers`, once the workers have written what the test expects."""
     deadline = time.monotonic() + 60
-    while not ready(rows := [row for row in machine.run("peers").splitlines()[1:] if not row.startswith("steps are")]):
+    while not ready(rows := [row for row in machine.run("peers").splitlines()[1:] if not row.startswith("step ")]):
         assert time.monotonic() < deadline, rows
         time.sleep(0.5)
     return rows
@@ -115,7 +115,7 @@ def test_tensor_parallel_hosts_join_and_fail_as_units(
     plan = until(friend, "plan")
     assert len(plan["layers"]) + len(plan["spares"]) == 4
     rows = rows_when(node_b, lambda rows: len(rows) == 2)
-    assert [row[0] for row in rows] == ["b", "a"] and all("(2 devices)" in row for row in rows)
+    assert [row[0] for row in rows] == ["b", "a"] and all("(2 devices" in row for row in rows)
 
     gate.hold(plan["step"] + 3)
     until(friend, "step")

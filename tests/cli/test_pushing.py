@@ -1,14 +1,19 @@
 """`shoal export --push` uploads to a local Hub, through the real `huggingface_hub`."""
 
+import html
 import json
+import re
 import shutil
 from pathlib import Path
 
 import huggingface_hub
 import pytest
+from markdown_it import MarkdownIt
 
 import hub_repositories
 from shoal.errors import Notice
+from shoal.runtime.roster.credentials import NetworkFolder
+from shoal.runtime.roster.totals import Totals, WorkerRecord
 from shoal.utils import hub as hub_client
 from task_jobs import QUESTIONS, save_model, write_job, write_records
 
@@ -38,6 +43,23 @@ def hub(shoal, project, tmp_path, monkeypatch):
     with hub_repositories.serving(tmp_path / "cache", monkeypatch) as server:
         monkeypatch.setenv("HF_TOKEN", hub_repositories.WRITE_TOKEN)
         yield server
+
+
+def test_the_card_credits_the_members_that_have_given_a_name_as_text(shoal, hub, tmp_path):
+    names = {"a-aaaaaaaa": "Zoë | `x` <b>*y*</b> &lt; \\", "b-bbbbbbbb": "![](http://x.test) # --- $z$"}
+    others = {"hostname-cccccccc": "", "troll-dddddddd": "an insult"}
+    totals = Totals(work=dict(zip(names | others, (5.0, 3.0, 1.0, 1.0), strict=True)))
+    totals.merge(WorkerRecord(peer=peer, name=name) for peer, name in (names | others).items())
+    network = NetworkFolder(shutil.copytree(RUN, tmp_path / "run"))
+    network.root.mkdir()
+    totals.write(network.root, "a-aaaaaaaa")
+    network.expel({"dddddddd": ""})
+    ran = shoal("export", tmp_path / "run", "--out", tmp_path / "out")
+    assert ran.status == 0, ran.err
+    credits_text = huggingface_hub.ModelCard.load(tmp_path / "out/README.md").text.partition("## Contributors")[2]
+    cells = re.findall(r"<td[^>]*>(.*)</td>", MarkdownIt().enable("table").render(credits_text))
+    first, second = (html.escape(name, quote=False) for name in names.values())
+    assert cells == [first, "50.0%", second, "30.0%"]
 
 
 def test_a_push_creates_a_private_repository_without_paths_or_data(shoal, hub, project, tmp_path):

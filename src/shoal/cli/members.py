@@ -7,40 +7,49 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from shoal.errors import UserError
+from shoal.runtime.roster.club import ClubMember, RunProgress
 from shoal.runtime.roster.credentials import MemberView, NetworkFolder, View
 from shoal.runtime.roster.machines import machines_of
 from shoal.transport.peering.keys import key_part
 from shoal.utils import registry
-from shoal.utils.text import aligned, count, names, size
+from shoal.utils.text import Table, count, nats, size, stopwatch
 from shoal.utils.transfer_rate import DownloadStatus
 
 LEAST_LOSS = 0.0005
 """Less packet loss would be shown as 0.0%."""
-MOST_FORMER = 12
+COLUMNS = ("peer", "state", "throughput", "work", "uploaded", "downloaded", "round trip", "sent", "received", "layers")
+OPTIONAL_COLUMNS = ("uploaded", "downloaded", "layers")
+"""They are left out while they are empty."""
 
 
-def peer_lines(views: Sequence[View], former: Sequence[MemberView] = ()) -> list[str]:
-    """The table of ``shoal peers``, with one row per machine, from the `views` of this machine's workers.
-
-    A last line names the machines of the `former` members.
-    """
+def peer_lines(views: Sequence[View], club: Sequence[ClubMember] = ()) -> list[str]:
+    """The table of ``shoal peers``: a row for each machine in the `views` of this machine's workers, and then for each
+    former member of `club`, which has the totals."""
     mine = {view.me: MemberView(peer=view.me, part="member", doing=view.doing) for view in views}
     seen = {other.peer: other for view in views for other in view.others} | mine
     machines = machines_of({peer: one.doing for peer, one in seen.items()})
     machines.sort(key=lambda workers: (workers[0] not in mine, seen[workers[0]].part != "member"))
-    rows: list[tuple[str, ...]] = [("peer", "state", "throughput", "work", "round trip", "sent", "received", "layers")]
+    member_of = {worker: member for member in club for worker in member.workers}
     pipeline_speed = _pipeline_speed(seen.values())
+    rows: list[Sequence[str]] = []
     for workers in machines:
         links = ("here", "", "") if workers[0] in mine else _links(workers, views)
         held = (re.sub(r"[^\w.,* -]", "", str(seen[peer].doing.get("holds", ""))) for peer in workers)
         layers = "; ".join(dict.fromkeys(filter(None, held)))[:100]
-        members = [seen[peer] for peer in workers]
-        rows.append((*_state(members, pipeline_speed), _share(members), *links, layers))
-    lines = aligned(rows if any(row[-1] for row in rows[1:]) else [row[:-1] for row in rows])
-    if former:
-        left = machines_of({member.peer: member.doing for member in former})
-        lines.append(f"left: {names((workers[0] for workers in left), MOST_FORMER)}")
-    return lines
+        member = member_of.get(workers[0])
+        state = _state([seen[peer] for peer in workers], pipeline_speed)
+        rows.append((_name(workers, member), *state, *_totals(member), *links, layers))
+    former = [member for member in club if member.is_former and seen.keys().isdisjoint(member.workers)]
+    rows += [(_name(member.workers, member), member.state, "", *_totals(member), "", "", "", "") for member in former]
+    empty = [title for title in OPTIONAL_COLUMNS if not any(row[COLUMNS.index(title)] for row in rows)]
+    return Table(COLUMNS, rows).without(*empty).lines()
+
+
+def progress_line(progress: RunProgress) -> str:
+    losses = {"loss": progress.loss, "held-out": progress.held_out_loss}
+    figures = [f"{name} {nats(loss)}" for name, loss in losses.items() if loss is not None]
+    left = [f"{stopwatch(progress.left_s)} left"] if progress.left_s else []
+    return "  ".join([f"step {progress.step}/{progress.steps}", *figures, *left])
 
 
 def _known_workers(network: NetworkFolder) -> list[list[MemberView]]:
@@ -83,18 +92,26 @@ def machine_named(word: str, network: NetworkFolder, *, key: str) -> list[Member
     return [MemberView(peer=word, part="member")]
 
 
-def _numbers(workers: Iterable[MemberView], key: str) -> list[float]:
-    return [number for each in workers if isinstance(number := each.doing.get(key), int | float)]
-
-
 def _speeds(workers: Iterable[MemberView]) -> list[float]:
-    return _numbers(workers, "tokens_per_s")
+    return [speed for each in workers if isinstance(speed := each.doing.get("tokens_per_s"), int | float)]
 
 
-def _share(workers: Iterable[MemberView]) -> str:
-    """A machine's share of the recent work, as its workers report it."""
-    shares = [share for share in _numbers(workers, "share") if 0 <= share <= 1]
-    return f"{sum(shares):.0%}" if shares else ""
+def _name(workers: Sequence[str], member: ClubMember | None) -> str:
+    """A machine's, followed by what that does not say."""
+    remarks = [f"{len(workers)} devices"] if len(workers) > 1 else []
+    if member is not None and member.name not in ("", workers[0].rpartition("-")[0]):
+        remarks.insert(0, f'"{member.name}"')
+    if member is not None and member.role != "member":
+        remarks.append(member.role)
+    return workers[0] + (f" ({', '.join(remarks)})" if remarks else "")
+
+
+def _totals(member: ClubMember | None) -> list[str]:
+    """A machine's share of all work, and all its traffic."""
+    if member is None:
+        return ["", "", ""]
+    traffic = ["" if nbytes is None else size(nbytes) for nbytes in (member.uploaded_bytes, member.downloaded_bytes)]
+    return ["" if member.share is None else f"{member.share:.1%}", *traffic]
 
 
 def _pipeline_speed(workers: Iterable[MemberView]) -> float:
@@ -103,10 +120,9 @@ def _pipeline_speed(workers: Iterable[MemberView]) -> float:
     return sum(speeds) / len(speeds) if speeds else 0.0
 
 
-def _state(workers: Sequence[MemberView], pipeline_speed: float) -> tuple[str, str, str]:
-    """A machine's name, state and throughput."""
+def _state(workers: Sequence[MemberView], pipeline_speed: float) -> tuple[str, str]:
+    """A machine's state and throughput."""
     first = next((worker for worker in workers if "step" in worker.doing), workers[0])
-    name = workers[0].peer + (f" ({len(workers)} devices)" if len(workers) > 1 else "")
     doing = {"guest": "downloading to join", "relay": "forwarding"}.get(first.part) or _doing(first.doing)
     if (download := DownloadStatus.decode(first.doing.get("download"))) is not None:
         doing += f": {download}" if first.part == "guest" else f", downloading {download}"
@@ -116,7 +132,7 @@ def _state(workers: Sequence[MemberView], pipeline_speed: float) -> tuple[str, s
         speed = pipeline_speed
     task = str(first.doing.get("task"))
     unit = "target" if ":" in task or task == "custom" else registry.constant("tasks", task, "sample_name") or "token"
-    return name, doing, f"{count(speed)} {unit}s/s" if speeds else ""
+    return doing, f"{count(speed)} {unit}s/s" if speeds else ""
 
 
 def _links(workers: Collection[str], views: Sequence[View]) -> tuple[str, str, str]:

@@ -30,7 +30,7 @@ PEERS_EXAMPLES = "\b\nExample:\n  shoal peers"
 def add_to(app: typer.Typer) -> None:
     app.command(epilog=LEAVE_EXAMPLES, short_help="Leave the run; the other members continue.")(leave)
     app.command(epilog=END_EXAMPLES, short_help="As the host, stop the run for all members.")(end)
-    app.command(epilog=PEERS_EXAMPLES, short_help="List the members with their state, speed and latency.")(peers)
+    app.command(epilog=PEERS_EXAMPLES, short_help="List the members with their state, work and traffic.")(peers)
 
 
 def leave(run: ElasticRun = None) -> None:
@@ -96,16 +96,30 @@ def _end_active(folder: Path) -> Sequence[str]:
 
 
 def peers(run: ElasticRun = None, as_json: AsJson = False) -> None:
-    """List the members of the elastic run here, with their state, throughput, latency, packet loss and traffic."""
-    from shoal.cli.members import peer_lines
+    """List the present and former members of the elastic run here, and show its loss and the time left.
+
+    `work`, `uploaded` and `downloaded` are each member's totals over the whole run. `round trip`, `sent` and `received`
+    describe this machine's link to it now.
+    """
+    from shoal.cli.members import peer_lines, progress_line
+    from shoal.runtime.roster.club import RunProgress, club_members
     from shoal.runtime.roster.credentials import NetworkFolder, find
 
     there = find(run)
     network = NetworkFolder(there.folder)
     views = network.views()
-    former = network.former_members()
+    members = club_members(network, views)
+    progress = RunProgress.read(network)
     if as_json:
-        left = [member.peer for member in former]
-        echo(json.dumps({"folder": str(there.folder), "workers": [asdict(view) for view in views], "left": left}))
+        report = {
+            "folder": str(there.folder),
+            "workers": [asdict(view) for view in views],
+            "left": [member.peer for member in network.former_members()],
+            "members": [asdict(member) for member in members],
+            "progress": progress and progress.model_dump(),
+        }
+        echo(json.dumps(report))
+    elif views:
+        echo("\n".join([*peer_lines(views, members), *([progress_line(progress)] if progress else [])]))
     else:
-        echo("\n".join(peer_lines(views, former) if views else ["this machine's worker is still starting"]))
+        echo("this machine's worker is still starting")

@@ -104,7 +104,13 @@ Device = Annotated[
     str | None,
     typer.Option("--device", help='"cpu", "cuda", "cuda:1", "mps" or "xpu" (default: all GPUs, else the CPU).'),
 ]
-Name = Annotated[str | None, typer.Option("--name", help="This machine's name in the run (default: its host name).")]
+Name = Annotated[
+    str | None,
+    typer.Option(
+        "--name",
+        help="This machine's name in the run (default: its host name). The model card credits it, if it is given.",
+    ),
+]
 Port = Annotated[
     int | None,
     typer.Option(

@@ -17,6 +17,8 @@ from shoal.runtime.export import export, export_files, publishing
 from shoal.runtime.preparation.prepare import read
 from shoal.runtime.preparation.relocation import check_base_model
 from shoal.runtime.processes.logs import objects
+from shoal.runtime.roster.club import EXPELLED, club_members
+from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.worker import RunFolder
 
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
@@ -112,6 +114,7 @@ def export_run(
         dtype=None if dtype is None else DTYPES[dtype],
         gguf=gguf,
         held_out_losses=_held_out_losses(folder),
+        contributors=() if job.data.private else _contributors(folder),
     )
     if repository is not None:
         message = f"Upload step {exported.step} of {job.name}"
@@ -154,6 +157,12 @@ def _check_target(target: Path, *, layout: str, gguf: bool, force: bool) -> None
     if not force and (existing := export_files.first_in_the_way(target, layout=layout, gguf=gguf)) is not None:
         problem = "a model exists already" if existing.name in (export.FILE, export.ADAPTER) else "it exists already"
         raise UserError(problem, file=str(existing), hint="write --force, or another --out")
+
+
+def _contributors(folder: RunFolder) -> list[tuple[str, float | None]]:
+    """Of a hosted run. A host name that nobody has chosen to give is not published."""
+    members = club_members(NetworkFolder(folder.root))
+    return [(member.name, member.share) for member in members if member.name and member.state != EXPELLED]
 
 
 def _held_out_losses(folder: RunFolder) -> dict[int, float]:

@@ -14,6 +14,7 @@ from released import names
 
 RECORDS = {
     "greeting": "transport.peering.admission:Greeting",
+    "members' totals": "runtime.members.totals_exchange:TotalsMessage",
     "organiser's orders": "transport.peering.organisers:Orders",
     "manifest": "runtime.members.manifest:RunManifest",
     "weights' manifest": "models.partial:Manifest",

@@ -12,10 +12,8 @@ from rich.console import Console
 from shoal.analysis.report.progress import Plain, Progress
 from shoal.analysis.report.speed_up import SpeedUp
 from shoal.analysis.report.summary import Summary, summarize
-from shoal.cli.members import peer_lines
 from shoal.runtime.loop.contributions import contribution_fields
 from shoal.runtime.members.status import WorkerStatus
-from shoal.runtime.roster.credentials import MemberView, View
 from shoal.runtime.worker import Report, RunFolder
 from shoal.utils.trace import Event
 
@@ -129,16 +127,12 @@ def test_a_member_without_work_has_a_share_but_no_time_alone() -> None:
     assert (fields["flops"]["host"], fields["alone_s"]) == (0.0, None)
 
 
-def test_peers_shows_the_shares_and_no_speed_up() -> None:
+def test_a_status_has_the_recent_share_and_no_speed_up() -> None:
     statuses = {}
     for peer, row in TOGETHER.items():
         status = WorkerStatus(steps=9)
         status(Event(peer, "step", 1.0, {"step": 0, "weight": 1.0}))
         status(Event(peer, "contributions", 1.0, {"own_flops": row[0], **contribution_fields(TOGETHER, peer)}))
         statuses[peer] = status.to_dict()
-    friend = MemberView(peer="friend", part="member", doing=statuses["friend"])
-    view = View(me="host", address="", at=0.0, doing=statuses["host"], others=(friend,))
-    _, host_row, friend_row = peer_lines([view])
-    assert "60%" in host_row
-    assert "40%" in friend_row
+    assert (statuses["host"]["share"], statuses["friend"]["share"]) == (0.6, 0.4)
     assert "speed_up" not in statuses["host"]

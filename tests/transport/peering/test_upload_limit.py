@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
+from itertools import cycle
 
 import pytest
 import torch
@@ -66,6 +67,17 @@ def test_two_workers_with_many_connections_share_the_limit_in_every_minute() -> 
         assert sum(per_second[second] for second in range(first, first + 60)) / 60 == pytest.approx(RATE, rel=0.02)
 
 
+def test_a_transfer_makes_up_for_the_pauses_of_a_busy_processor() -> None:
+    async def test() -> float:
+        pauses_s = cycle([0.0] * 9 + [0.15])
+        loop = asyncio.get_running_loop()
+        await UploadLimit(RATE).write(lambda data: asyncio.sleep(next(pauses_s)), memoryview(bytes(int(10 * RATE))))
+        return loop.time()
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert runner.run(test()) == pytest.approx(10, rel=0.02)
+
+
 @pytest.mark.system
 def test_heartbeats_overtake_what_the_limit_holds_back() -> None:
     async def test() -> None:
@@ -92,7 +104,7 @@ def test_what_is_forwarded_for_others_keeps_to_the_limit() -> None:
         async with ends("a", "b", meet=False, known=["f"]) as peers:
             for end in peers.values():
                 end.links.seek("f", forwarder.links.address)
-                await end.told.get()
+                await asyncio.gather(end.told.get(), forwarder.told.get())
             to_forwarder = peers["a"].links._connections["f"]
             tunnel = await peers["a"].links._forwarding.find(key("b"), [to_forwarder])
             assert tunnel is not None

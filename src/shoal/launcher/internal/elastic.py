@@ -64,6 +64,7 @@ def host(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
             reach=reach,
             resources=limits_of(spec.resources),
         )
+    _note_name(prepared, placement)
     serves = prepared.job.run.serve
     command = spec.resume_command(prepared.folder.root, serves=serves)
     session = Session(emit=emit, world="open", command=command, options=tuple(spec.member_words(serves=serves)))
@@ -72,7 +73,7 @@ def host(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
 
 def join(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
     """Download the run or return to its folder, and train with its members. Returns the exit status."""
-    assert isinstance(spec.source, JoinSource)
+    assert isinstance(spec.source, JoinSource) and isinstance(spec.placement, Elastic)
     text = spec.source.invitation
     invitation = None
     if text is not None and os.path.isdir(text):  # Path.is_dir would raise: an invitation is too long for a path
@@ -101,10 +102,18 @@ def join(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
         network.note_keeping(spec.source.keep_s)
     except OSError as error:
         raise cannot_write(error, network.root) from error
+    _note_name(prepared, spec.placement)
     if spec.source.ends:
         network.request_ending()
     status = in_open_run(prepared, session, server=server)
     return 0 if spec.source.ends and status == STOPPED else status
+
+
+def _note_name(prepared: Prepared, placement: Elastic) -> None:
+    try:
+        NetworkFolder(prepared.folder.root).note_name(placement.name)
+    except OSError as error:
+        raise cannot_write(error, prepared.folder.root) from error
 
 
 def _prepare_member(

@@ -20,6 +20,7 @@ from shoal.launcher.invitation_texts import (
     public_address_text,
 )
 from shoal.runtime.members.reachability import access_of
+from shoal.runtime.roster.club import RunProgress
 from shoal.runtime.roster.credentials import NetworkFolder, View
 from shoal.runtime.roster.machines import machines_of
 from shoal.transport.peering.engine import is_public_relay
@@ -56,6 +57,8 @@ class MembershipNotifier:
         self._members: set[str] | None = None
         self._names: dict[str, str] = {}
         self._downloads = DownloadNotes(recorder.note)
+        self._stored: RunProgress | None = None
+        self._step_s: float | None = None
         self._received_bytes = 0
         self._noted_at = time.monotonic()
 
@@ -80,6 +83,7 @@ class MembershipNotifier:
                 self._invite(f"{reason}, so the earlier invitation no longer works\n")
             elif _knows_machines(views):
                 self._renew_invitation(self._invitation)
+            self._store_progress()
             self._downloads.update(views, time.monotonic())
             self._report_download(views[0])
             self._report_stall(views[0])
@@ -91,6 +95,25 @@ class MembershipNotifier:
                 statuses = {other.peer: other.doing for other in others} | {view.me: view.doing for view in views}
                 self._report_members({self._name(workers) for workers in machines_of(statuses)})
                 self._recorder.name_machines(self._names)
+
+    def _store_progress(self) -> None:
+        """For ``shoal peers`` and ``shoal watch``. After a change of members, the earlier pace holds at first."""
+        progress = self._recorder.progress
+        steps_left = max(0, progress.steps - progress.step)
+        has_advanced = self._stored is None or self._stored.step != progress.step
+        if has_advanced and steps_left and (left_s := progress.time_left) is not None:
+            self._step_s = left_s / steps_left
+        latest = RunProgress(
+            step=progress.step,
+            steps=progress.steps,
+            loss=progress.loss,
+            held_out_loss=progress.held_out,
+            left_s=None if self._step_s is None else self._step_s * steps_left,
+        )
+        if progress.steps and latest != self._stored:
+            with suppress(OSError):
+                latest.write(self._network)
+                self._stored = latest
 
     def _name(self, workers: tuple[str, ...]) -> str:
         """A machine's name, which stays the same while its workers connect or leave one after another."""

@@ -102,6 +102,10 @@ class Recorder:
         """Emit a `Note`."""
         self._emit(events.Note(text, data))
 
+    @property
+    def progress(self) -> Progress:
+        return self._progress
+
     def explain(self, cause: str) -> None:
         """Show why the run is waiting; an empty `cause` ends that."""
         self._progress.cause = cause

@@ -144,6 +144,7 @@ def export(
     dtype: torch.dtype | None = None,
     gguf: bool = False,
     held_out_losses: Mapping[int, float] = MappingProxyType({}),
+    contributors: Sequence[tuple[str, float | None]] = (),
 ) -> Exported:
     """Write the trained model atomically to the folder `out`.
 
@@ -154,7 +155,7 @@ def export(
         merge_adapter: merge the adapter into the base weights, and write the model without it.
         dtype: of a whole model in the huggingface layout; None: that of the pretrained model's files.
         gguf: add a GGUF file and an Ollama Modelfile to such a model.
-        held_out_losses: by step, for the model card.
+        held_out_losses, contributors: as in `ModelCard`.
 
     Raises:
         UserError: the workers do not hold one model, the checkpoint is damaged or of another model, or the model has
@@ -204,6 +205,7 @@ def export(
         labels=getattr(loaded.corpus, "labels", None) or (),
         system=system,
         held_out_losses=held_out_losses,
+        contributors=contributors,
     )
     if layout == "huggingface":
         export_files.write_files(job, loaded.corpus, model, out)

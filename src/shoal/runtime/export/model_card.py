@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import string
 import textwrap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -31,6 +33,7 @@ class ModelCard:
         datasets, validation: those on the Hub among the data that it was trained and evaluated on.
         system: the system prompt of training.
         held_out_losses: by step.
+        contributors: the members that have given a name, each with its share of the work if that is known.
     """
 
     task: Task
@@ -43,9 +46,12 @@ class ModelCard:
     labels: Sequence[str]
     system: str | None
     held_out_losses: Mapping[int, float]
+    contributors: Sequence[tuple[str, float | None]] = ()
 
     def text(self) -> str:
         sections = [self._metadata(), f"# {self.task.job.name}", self._introduction(), "## Training", self._training()]
+        if self.contributors:
+            sections += ["## Contributors", "These members trained the model together:", self._contributors()]
         if self.labels:
             names = [json.dumps(label, ensure_ascii=False) for label in self.labels[:LISTED_CLASSES]]
             sections += ["## Classes", f"The model has {len(self.labels):,} outputs, which begin with:"]
@@ -107,6 +113,17 @@ class ModelCard:
             if (loss := self.held_out_losses.get(step)) is not None:
                 rows[label] = f"{0.0 - loss if self.task.objective else loss:.4f}"
         return "\n".join(["| | |", "|---|---|", *(f"| {label} | {text} |" for label, text in rows.items())])
+
+    def _contributors(self) -> str:
+        rows = [
+            f"| {_literal(name)} | {'' if share is None else f'{share:.1%}'} |" for name, share in self.contributors
+        ]
+        return "\n".join(["| member | share of the work |", "|---|---:|", *rows])
+
+
+def _literal(line: str) -> str:
+    """Markdown that shows `line` as it is."""
+    return re.sub(f"[{re.escape(string.punctuation)}]", r"\\\g<0>", line)
 
 
 def _quoted(text: str) -> str:

@@ -14,8 +14,10 @@ from shoal.runtime.loop.weights import Weights
 from shoal.runtime.members import manifest, reachability
 from shoal.runtime.members.shard_files import ShardFiles, has_shards
 from shoal.runtime.members.status import StatusLobby, WorkerStatus
+from shoal.runtime.members.totals_exchange import TotalsExchange
 from shoal.runtime.preparation.prepare import Prepared
 from shoal.runtime.roster.credentials import NetworkFolder, state_folder
+from shoal.runtime.roster.totals import WorkerRecord
 from shoal.runtime.scripts.jobs import trains_all_weights
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worlds.process import ProcessWorld
@@ -76,6 +78,8 @@ class Member:
         options = reachability.links(network.reach, self._number)
         introductions_only = self._trains_all_weights and bool(options["relays"])
         endpoint = Endpoint(peer, secret, admission, note=_log, introductions_only=introductions_only, **options)
+        machine = sorted(self._workers) if len(self._workers) > 1 else []
+        record = WorkerRecord(peer=peer, name=network.name, machine=machine, came_with=network.came_with)
         self._lobby = StatusLobby(
             endpoint,
             admission,
@@ -84,6 +88,7 @@ class Member:
             doing=self.doing,
             secret=None if self._number else secret,
             hosts=self._workers if self.is_host else (),
+            totals=TotalsExchange(network.root, record, endpoint.traffic),
         )
         self._lobby.introductions_only = introductions_only
         self._lobby.observed = endpoint.observed

@@ -44,6 +44,10 @@ _LOOK_S = 0.2
 class _Forwarding:
     """The status that a relay reports."""
 
+    @property
+    def work(self) -> dict[str, float]:
+        return {}
+
     def to_dict(self) -> dict[str, Any]:
         return {"doing": "forwarding"}
 
@@ -97,7 +101,9 @@ class RelayServer:
         self._main = self._admission(network)
         earlier = [] if network.joined else [network.charter]  # signed the lines of earlier versions
         self._relay = Relay(self._main, [self._issuer, *earlier], self._register)
-        options = links(network.reach, 0) | {"upload_limit": None if limit is None else UploadLimit(limit)}
+        options = links(network.reach, 0)
+        if limit is not None:
+            options["upload_limit"] = UploadLimit(limit)
         self._links = Endpoint(self._me, secret, self._relay, note=say, **options)
         self._runs: dict[AdmissionControl, Lobby] = {}
         self._starting = set[asyncio.Task[None]]()

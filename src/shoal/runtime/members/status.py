@@ -8,14 +8,16 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
-from itertools import takewhile
+from itertools import product, takewhile
 from typing import Any, Protocol
 
 from shoal.core.world import Peer
 from shoal.errors import PeerLost
 from shoal.runtime.members.time_accounting import spent
+from shoal.runtime.members.totals_exchange import TOTALS, TotalsExchange
 from shoal.runtime.roster.credentials import MemberView, NetworkFolder, View
 from shoal.runtime.roster.time_breakdown import Spent
+from shoal.transport import Frame
 from shoal.transport._protocol import OnFrame, OnLost
 from shoal.transport.peering import Links, OnMet
 from shoal.transport.peering.admission import AdmissionControl
@@ -122,6 +124,9 @@ def _since(begin: float, spans: Sequence[Span]) -> Iterator[Span]:
 
 
 class StatusSource(Protocol):
+    @property
+    def work(self) -> Mapping[Peer, float]: ...
+
     def to_dict(self) -> dict[str, Any]: ...
 
 
@@ -132,6 +137,7 @@ class StatusLobby(Lobby):
         doing: the source of this worker's status.
         secret: this worker's, if it signs its machine's orders.
         hosts: the workers of its machine, if that is the host.
+        totals: None for a relay.
     """
 
     def __init__(
@@ -144,6 +150,7 @@ class StatusLobby(Lobby):
         doing: StatusSource,
         secret: bytes | None = None,
         hosts: Sequence[Peer] = (),
+        totals: TotalsExchange | None = None,
     ) -> None:
         self._rights = network.rights
         admission.obey(*self._rights.orders())
@@ -155,6 +162,7 @@ class StatusLobby(Lobby):
             on_expelled=network.expel,
             on_orders=self._rights.note_orders,
         )
+        self._totals = totals
         self._secret = secret
         self._hosts = sorted(map(key_part, hosts))
         self._network = network
@@ -174,6 +182,8 @@ class StatusLobby(Lobby):
     async def start(self, *, on_frame: OnFrame = unheard, on_lost: OnLost = unheard, on_met: OnMet = unheard) -> None:
         def met(peer: Peer) -> None:
             self._news.set()
+            if self._totals is not None:
+                self._tell_totals([peer], self._totals.all_records())
             on_met(peer)
 
         def lost(peer: Peer, why: str) -> None:
@@ -200,7 +210,29 @@ class StatusLobby(Lobby):
             self._writer.cancel()
             await asyncio.wait([self._writer])
         self._network.hide(self.me)
+        self._update_totals(is_last=True)
+        await asyncio.sleep(0)  # queues them before the links close
         await super().close(grace)
+
+    def _take(self, peer: Peer, frame: Frame) -> None:
+        if frame.tag.kind == TOTALS and self._totals is not None and peer in self._members:
+            self._totals.take(str(frame.tag.part[0]))
+        else:
+            super()._take(peer, frame)
+
+    def _update_totals(self, *, is_last: bool = False) -> None:
+        if self._totals is not None:
+            self._tell_totals(self._members, self._totals.news(is_last=is_last))
+            self._totals.store(self._status.work)
+
+    def _gone(self, peer: Peer) -> bool:
+        if self._totals is not None:
+            self._totals.note_departure(peer)
+        return super()._gone(peer)
+
+    def _tell_totals(self, peers: Iterable[Peer], messages: Sequence[str]) -> None:
+        for peer, message in product(peers, messages):
+            self._tell(peer, TOTALS, message)
 
     async def _write_periodically(self) -> None:
         while True:
@@ -241,6 +273,7 @@ class StatusLobby(Lobby):
         if self.turned_away and doing.get("newcomer"):
             self.on_refused()
         self.say(doing)
+        self._update_totals()
         for contact in self._network.dial_requests()[self._dial_requests :]:
             self._dial_requests += 1
             with suppress(ValueError):  # not an address

@@ -10,6 +10,8 @@
       keep             seconds for which they keep the result for a host that is absent at the end; 0 if absent
       ending           present if the host's workers are to end the run for all members
       clock            seconds by which the run's clock is ahead of this machine's
+      name             this machine's ``--name``, as it was given
+      progress.json    the step, the loss and the time left: see `shoal.runtime.roster.club`
       needs            a line on the memory that a friend needs, if that is much
       revoked          names of invitations revoked by any member
       came-with        name of the invitation that this machine joined with
@@ -18,6 +20,7 @@
       luggage.json  held.json  job.toml  plan.json   served to joining machines: see `members.manifest`
       peers/PEER.json  a local worker's view of its peers, written about once a second
       met/PEER.json    the members that it has met, with their machines and invitations
+      totals/PEER.json every member's work and traffic: see `shoal.runtime.roster.totals`
       spent/PEER.json  the time breakdowns that it has received from peers, including former ones
 
 A worker rereads `dial`, `revoked`, `expelled` and `organisers` whenever it writes its view, so any of the user's
@@ -41,6 +44,7 @@ from shoal.errors import UserError
 from shoal.runtime.roster.machines import machines_of
 from shoal.runtime.roster.rights import Rights
 from shoal.runtime.roster.time_breakdown import Spent
+from shoal.runtime.roster.totals import Totals, plain_name
 from shoal.transport.peering.invitation import MOST_CONTACTS, Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import key_part
 from shoal.utils import system
@@ -108,6 +112,7 @@ class NetworkFolder:
     def __init__(self, run: Path) -> None:
         self.root = run / "network"
         self.reach = self.root / "reach.json"
+        self.progress = self.root / "progress.json"
         self._views = self.root / "peers"
 
     def make(self, charter: RunCredentials) -> NetworkFolder:
@@ -171,7 +176,7 @@ class NetworkFolder:
             write_whole(self.root / "joined", "")
         else:
             (self.root / "joined").unlink(missing_ok=True)
-        for path in (self.root / "dial", self.root / "ending", *self._views.glob("*.json")):
+        for path in (self.root / "dial", self.root / "ending", self.progress, *self._views.glob("*.json")):
             path.unlink(missing_ok=True)
 
     @property
@@ -185,6 +190,16 @@ class NetworkFolder:
 
     def note_keeping(self, seconds: float) -> None:
         write_whole(self.root / "keep", f"{seconds:g}\n")
+
+    @property
+    def name(self) -> str:
+        """Empty unless this machine's user has given one."""
+        return "".join(self._lines("name"))
+
+    def note_name(self, name: str | None) -> None:
+        """None keeps an earlier one."""
+        if name is not None:
+            write_whole(self.root / "name", f"{plain_name(name)}\n")
 
     def is_ending(self) -> bool:
         return (self.root / "ending").exists()
@@ -223,7 +238,7 @@ class NetworkFolder:
 
     @property
     def rights(self) -> Rights:
-        return Rights(self.root, self.charter.run, self.expelled())
+        return Rights(self.root, lambda: self.charter.run, self.expelled())
 
     @property
     def needs(self) -> str:
@@ -325,8 +340,8 @@ class NetworkFolder:
             write_whole(path, json.dumps(members))
 
     def former_members(self) -> list[MemberView]:
-        """The members that a local worker has met, and that are neither connected nor expelled."""
-        members = self._met()
+        """The members that a local worker knows, and that are neither connected nor expelled."""
+        members = self.known_members()
         views = self.views()
         present = {view.me for view in views} | {seen.peer for view in views for seen in view.others}
         excluded = {*map(key_part, present), *self.expelled()}
@@ -339,11 +354,14 @@ class NetworkFolder:
     def expelled_with(self, invitation: str) -> list[str]:
         """The expelled workers that have joined with the invitation of this name."""
         expelled = self.expelled()
-        met = self._met()
+        met = self.known_members()
         return [peer for peer in met if key_part(peer) in expelled and met[peer].get("came_with") == invitation]
 
-    def _met(self) -> dict[str, dict[str, Any]]:
-        members: dict[str, dict[str, Any]] = {}
+    def known_members(self) -> dict[str, dict[str, Any]]:
+        """The members that a local worker has met or heard of, with their machines and invitations."""
+        own = {key_part(path.stem) for path in (self.root / "totals").glob("*.json")}
+        records = [record for part, record in Totals.read(self.root).records.items() if part not in own]
+        members = {record.peer: record.model_dump(include={"machine", "came_with"}) for record in records}
         for path in sorted((self.root / "met").glob("[!.]*.json")):
             members |= _read_members(path)
         return members

@@ -6,7 +6,7 @@ orders.json   the organisers' signed orders, as the local workers know them
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -23,13 +23,14 @@ _ORDERS = TypeAdapter(list[SignedOrders])
 
 
 class Rights:
-    """Reads and writes those files in `folder`, the network folder of the run with the ID `run`.
+    """Reads and writes those files in the network `folder`.
 
     Args:
+        run: returns the run's ID. Only signing needs it, so a copy of the folder can be read without its secret.
         expelled: as for `Organisers`.
     """
 
-    def __init__(self, folder: Path, run: bytes, expelled: Container[str]) -> None:
+    def __init__(self, folder: Path, run: Callable[[], bytes], expelled: Container[str]) -> None:
         self._folder = folder
         self._run = run
         self._expelled = expelled
@@ -76,7 +77,7 @@ class Rights:
 
     def _secret(self) -> bytes:
         """The first worker's, which signs for its machine."""
-        return worker_secret(machine_secret(), self._run)
+        return worker_secret(machine_secret(), self._run())
 
     def _own_name(self) -> str:
         return peer_name("", public_key(self._secret()))

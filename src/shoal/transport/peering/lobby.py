@@ -74,7 +74,7 @@ class Lobby(DelegatingLinks):
         door.known, door.address = self.whereabouts, lambda: links.address
         self._known = {*door.revoked, *door.expelled}
         self._on_orders = on_orders
-        self._known_orders = {*door.organisers.signed.values()}
+        self._known_orders = [*door.organisers.signed.values()]
         self._members = set[Peer]()
         self._insiders = set[Peer]()  # members and relays
         self._tasks = set[asyncio.Task[None]]()
@@ -174,7 +174,7 @@ class Lobby(DelegatingLinks):
         """Gossip the orders, revocations and expulsions that admission control has learned since the last call."""
         all_orders = [*self._door.organisers.signed.values()]
         if new_orders := [orders for orders in all_orders if orders not in self._known_orders]:
-            self._known_orders = {*all_orders}
+            self._known_orders = all_orders
             with suppress(OSError):
                 self._on_orders(all_orders)
             for peer in self._insiders:

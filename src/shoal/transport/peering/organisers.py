@@ -71,7 +71,7 @@ class Organisers:
 
     Args:
         expelled: the key-derived parts of the expelled members' names; they are no organisers.
-        stored: orders that were accepted earlier, in the order of `signed`.
+        stored: orders that were accepted earlier, in the order of `signed`. Their signatures are not checked again.
     """
 
     def __init__(self, expelled: Container[str], stored: Iterable[SignedOrders] = ()) -> None:
@@ -82,7 +82,7 @@ class Organisers:
         self.signed: dict[str, SignedOrders] = {}
         """Key → its holder's latest orders. The host's come first, since the others depend on them."""
         for signed in stored:
-            self.accept(signed)
+            self.accept(signed, is_trusted=True)
 
     @property
     def is_reserved(self) -> bool:
@@ -99,14 +99,16 @@ class Organisers:
             return True
         return key_part(peer) in appointed and key_part(peer) not in self._expelled
 
-    def accept(self, signed: SignedOrders) -> Orders | None:
+    def accept(self, signed: SignedOrders, *, is_trusted: bool = False) -> Orders | None:
         """Keep and return the orders if they are an organiser's newest. Raises as `SignedOrders.read`."""
         orders = signed.read()
         known = self.signed.get(signed.key)
         if known is not None and known.read().revision >= orders.revision:
             return None
         is_from_host = signed.key == self._host_key or (not self._host_key and signed.author in orders.hosts)
-        if not (is_from_host or (self.is_reserved and self.includes(signed.author))) or not signed.is_authentic:
+        if not (is_from_host or (self.is_reserved and self.includes(signed.author))):
+            return None
+        if not (is_trusted or signed.is_authentic):
             return None
         self.signed[signed.key] = signed
         if is_from_host:

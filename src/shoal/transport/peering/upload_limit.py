@@ -11,6 +11,8 @@ from collections.abc import Awaitable, Callable
 
 SLICE_S = 0.02
 """The time that a slice takes at the limit. An idle sender saves up no more, so measured links show the limit."""
+CATCH_UP_S = 0.25
+"""A transfer that has fallen behind, as on a busy processor, may make up for this much."""
 SHORT_BYTES = 2048
 """A write of this size does not queue behind the slices of other connections."""
 MOST_DEBT_S = 0.5
@@ -43,7 +45,7 @@ class UploadLimit:
         for start in range(0, len(data), self._slice_bytes):
             part = data[start : start + self._slice_bytes]
             async with self._turn:
-                self._book(len(part))
+                self._book(len(part), CATCH_UP_S if start else SLICE_S)
                 await asyncio.sleep(self._debt_s)
             await write(part)
 
@@ -55,12 +57,13 @@ class UploadLimit:
     def reconcile(self, sent_bytes: int) -> None:
         """Book what this process has sent besides its writes. `sent_bytes` are all its packets so far."""
         if sent_bytes > self._booked_bytes:
-            self._book(sent_bytes - self._booked_bytes)
+            self._book(sent_bytes - self._booked_bytes, CATCH_UP_S)
 
-    def _book(self, nbytes: int) -> None:
+    def _book(self, nbytes: int, credit_s: float = SLICE_S) -> None:
+        """Of the time in which nothing was sent, up to `credit_s` may be used."""
         self._booked_bytes += nbytes
         now = asyncio.get_running_loop().time()
-        self._clock[0] = max(self._clock[0], now - SLICE_S) + nbytes / self._bytes_per_s
+        self._clock[0] = max(self._clock[0], now - credit_s) + nbytes / self._bytes_per_s
 
     @property
     def _debt_s(self) -> float:

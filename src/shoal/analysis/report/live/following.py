@@ -9,7 +9,7 @@ from typing import Literal
 
 from shoal.analysis.report.measured import logs_of
 from shoal.analysis.report.metrics import reported
-from shoal.analysis.report.page.content import Told, add_metrics, predicted, put_together
+from shoal.analysis.report.page.content import Told, add_metrics, club_in, predicted, put_together
 from shoal.analysis.steps import StepTable
 from shoal.runtime.processes.log_reader import Tail
 from shoal.runtime.processes.logs import SESSION
@@ -65,6 +65,9 @@ class Follower:
             figures = reported(self.folder)
             sent = max(figures.sent_bytes, self.told.sent_bytes)
             self.told = replace(self.told, reported=figures, held_out=figures.held_out, sent_bytes=sent)
+        if (club := club_in(self.folder)) != self.told.club:
+            self.told = replace(self.told, club=club)
+            return "steps"
         return "steps" if news else "nothing"
 
     def _begin(self) -> None:

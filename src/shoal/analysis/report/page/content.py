@@ -28,6 +28,8 @@ from shoal.core.plan import Prediction
 from shoal.errors import ShoalError, UserError
 from shoal.runtime.preparation.prepare import Prepared
 from shoal.runtime.processes.log_reader import Logs, Tail
+from shoal.runtime.roster.club import ClubMember, RunProgress, club_members
+from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event, Span
 
@@ -84,6 +86,14 @@ class Epochs:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Club:
+    """What a member of a hosted run knows of all machines; empty for any other run."""
+
+    members: Sequence[ClubMember] = ()
+    progress: RunProgress | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Told:
     """The content of a run's page.
 
@@ -117,6 +127,7 @@ class Told:
     changes: Sequence[MembershipChange] = ()
     above_plan: Excess = field(default_factory=dict)
     epochs: Epochs = Epochs()
+    club: Club = Club()
 
     @property
     def going(self) -> bool:
@@ -126,7 +137,17 @@ class Told:
     @property
     def done(self) -> int:
         """The number of steps that have been completed."""
-        return max(self.steps.ended, default=-1) + 1
+        shown = self.club.progress.step if self.going and self.club.progress else 0  # a member on standby logs none
+        return max(shown, max(self.steps.ended, default=-1) + 1)
+
+    @property
+    def left_s(self) -> float | None:
+        """The time to the last step of a run that is in progress in real time, once that is known."""
+        if not self.going or self.measured.simulated:
+            return None
+        if self.club.members:
+            return self.club.progress and self.club.progress.left_s
+        return self.step_s and self.step_s * max(0, self.prepared.job.run.steps - self.done)
 
     def final(self, key: str) -> float | None:
         """A number of the summary that the terminal showed; None unless that summary is of the newest step."""
@@ -238,7 +259,13 @@ def put_together(logs: Logs, steps: StepTable, prediction: Prediction | None) ->
         changes=membership_changes(logs.events),
         above_plan=above_plan(logs.prepared, measured.memory),
         epochs=Epochs(current=epochs[-1] if epochs else None, first_step=first, waiting=waiting_for(logs)),
+        club=club_in(folder),
     )
+
+
+def club_in(folder: RunFolder) -> Club:
+    network = NetworkFolder(folder.root)
+    return Club(members=club_members(network), progress=RunProgress.read(network))
 
 
 def _with_remote(found: Figures, logs: Logs) -> Figures:

@@ -19,6 +19,7 @@ from shoal.analysis.evaluation import results
 from shoal.analysis.report.members import MOST_LISTED
 from shoal.analysis.report.page import sections
 from shoal.analysis.report.page.charts import accuracy_chart, loss_chart, metric_chart, step_chart
+from shoal.analysis.report.page.club import club_section
 from shoal.analysis.report.page.content import Told, gather
 from shoal.analysis.report.page.element import data, html, note, table, tag
 from shoal.analysis.report.page.evaluations import evaluation_section
@@ -163,6 +164,10 @@ def _data(told: Told) -> Element | None:
     return _part("Data", table(Table((), rows), wrap=True)) if rows else None
 
 
+def _club(told: Told) -> Element | None:
+    return club_section(told.club.members) if told.club.members else None
+
+
 def _membership(told: Told) -> Element | None:
     if not told.changes:
         return None
@@ -227,6 +232,7 @@ PARTS: Mapping[str, Callable[[Told], Element | None]] = {
     "head": sections.head,
     "loss": _loss,
     "accuracy": _accuracy,
+    "club": _club,
     "examples": _examples,
     "evaluations": _evaluations,
     "data": _data,
@@ -244,8 +250,8 @@ PARTS: Mapping[str, Callable[[Told], Element | None]] = {
 }
 """In page order. A part that returns None is left out."""
 
-OF_STEPS = ("head", "loss", "accuracy", "step")
-"""The parts that are cheap to update, since they mostly depend on `Told.steps`."""
+OF_STEPS = ("head", "loss", "accuracy", "club", "step")
+"""The parts that are cheap to update, since they mostly depend on `Told.steps` and `Told.club`."""
 
 
 @cache

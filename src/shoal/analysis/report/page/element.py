@@ -30,16 +30,17 @@ def note(text: str) -> Element:
 
 def table(content: Table, *, wrap: bool = False) -> Element:
     """A table that scrolls independently of the page. With `wrap`, its second column breaks into lines instead."""
-    body = [tag("tr", *(tag("td", _cell(cell)) for cell in row)) for row in content.rows]
-    top = tag("thead", tag("tr", *(tag("th", cell) for cell in content.head)))
+    body = [tag("tr", *(tag("td", cell(text)) for text in row)) for row in content.rows]
+    top = tag("thead", tag("tr", *(tag("th", title) for title in content.head)))
     return tag("div", tag("table", top, tag("tbody", *body)), class_="wide wrap" if wrap else "wide", tabindex=0)
 
 
-def _cell(cell: str) -> Content:
-    if not isinstance(cell, Bar):
-        return cell
-    filled = tag("span", class_="bar", style=f"width:{100 * min(1.0, max(0.0, cell.share)):.1f}%")
-    return tag("span", tag("span", filled, class_="place"), cell, class_="barred")
+def cell(text: str) -> Content:
+    """The content of a table's cell."""
+    if not isinstance(text, Bar):
+        return text
+    filled = tag("span", class_="bar", style=f"width:{100 * min(1.0, max(0.0, text.share)):.1f}%")
+    return tag("span", tag("span", filled, class_="place"), text, class_="barred")
 
 
 def data(name: str, value: object) -> Element:

@@ -14,7 +14,7 @@ from shoal.analysis.report.page.islands import between_islands
 from shoal.analysis.report.tables import share_bar
 from shoal.core.tasks import described_task
 from shoal.runtime.processes.log_reader import UNKNOWN as UNKNOWN_WORLD
-from shoal.utils.text import MOST_NAMES, Bar, Table, clock, names, nats, plural, size
+from shoal.utils.text import MOST_NAMES, Bar, Table, clock, names, nats, plural, size, stopwatch
 
 MOST_ROWS = 100
 UNKNOWN = "–"
@@ -32,6 +32,7 @@ def head(told: Told) -> Element:
     tiles = [
         _tile("steps", f"{told.done:,}" + (f" of {of:,}" if isinstance(of, int) else "")),
         _tile("time", clock(told.final("seconds") or told.steps.time_s)),
+        *([_tile("time left", stopwatch(told.left_s))] if told.left_s else []),
         _tile("a step", _or_unknown(told.step_s)),
         _tile("workers", str(len(told.workers if epoch is None else epoch.members))),
         *_learning_tiles(told),
