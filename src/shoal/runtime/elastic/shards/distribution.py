@@ -1,15 +1,19 @@
 """Which member of an elastic run fetches which block of the corpus, and from whom.
 
 A worker fetches its next blocks first. In the background, the *friends*, who are all members but the host, keep the
-rest of what the run needs. Each block has two *keepers* among them: the friend that will train on it, if any, and
-others in rotation. Only the first keeper asks the host, which therefore uploads a block once, and a friend that leaves
-takes no last copy with it.
+rest of what the run needs. Each block has three *keepers* among them: the friend that will train on it, if any, and
+others in rotation. Only the first keeper asks the host, which therefore uploads a block once, and two friends that
+leave together take no last copy with them.
+
+A block's only copy may leave with its friend, so the friends keep no more of those than the run has trained on so far.
+That hardly delays a group. A single friend has all that it needs from about the middle of the run on.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterator
-from itertools import islice
+from itertools import groupby
 from typing import Any
 
 from shoal.core.world import Peer
@@ -18,7 +22,7 @@ from shoal.data.block_leases import BlockOrder, Use, uses_of
 from shoal.runtime.elastic.reports import Reports, Stock
 from shoal.runtime.elastic.shards.leasing import BLOCKS_AHEAD, stocks_of
 
-COPIES = 2
+COPIES = 3
 
 
 class Distribution:
@@ -30,6 +34,7 @@ class Distribution:
 
     def __init__(self, order: BlockOrder, drawn: Drawn, reports: Reports[Any], newcomers: Collection[Peer]) -> None:
         self._uses = uses_of(drawn, order)
+        self._blocks_per_step = order.batch * len(order.index.blocks) / order.index.windows
         self._workers = {peer for peer, share in drawn.shares[0][1].items() if share}
         self._machines = {peer: report.compute.machine or peer for peer, report in reports.items()}
         self._hosts = {peer for peer, report in reports.items() if report.wishes.is_host}
@@ -58,11 +63,16 @@ class Distribution:
         return [*dict.fromkeys(use.block for use in self._from(step))]
 
     def upcoming(self, peer: Peer, step: int) -> list[int]:
-        """The next blocks that `peer` trains on."""
+        """The next blocks that `peer` trains on: at least those that it mixes now, and those that it mixes next."""
         if peer not in self._workers:
             return []
-        own = dict.fromkeys(use.block for use in self._from(step) if use.worker in (peer, None))
-        return [*islice(own, BLOCKS_AHEAD)]
+        blocks: dict[int, None] = {}
+        own = (use for use in self._from(step) if use.worker in (peer, None))
+        for count, (_, mix) in enumerate(groupby(own, key=lambda use: (use.first, use.last))):
+            if count >= 2 and len(blocks) >= BLOCKS_AHEAD:
+                break
+            blocks |= dict.fromkeys(use.block for use in mix)
+        return [*blocks]
 
     def _from(self, step: int) -> Iterator[Use]:
         return (use for use in self._uses if use.last >= step)
@@ -90,7 +100,8 @@ class Distribution:
     def to_keep(self, peer: Peer, step: int) -> list[int]:
         """The blocks that `peer` should fetch in the background.
 
-        Second copies come first: the host would have to upload a block again if its only holder left.
+        Second copies come first, since the host would have to upload a block again if its only holder left. Of the
+        first copies, those of the host's own blocks come last and in reverse: it may finish them before they are sent.
         """
         willing = [friend for friend in self.friends if self._stocks[friend].keeps]
         if peer not in willing or self._has_second_origin:
@@ -99,14 +110,19 @@ class Distribution:
         for use in self._from(step):
             if use.worker is not None and use.worker in willing:
                 users.setdefault(use.block, use.worker)
-        first_copies: list[int] = []
-        further_copies: list[int] = []
+        by_copies: list[list[int]] = [[] for _ in range(COPIES)]
+        room = max(1, math.ceil(step * self._blocks_per_step))
         for block in self.needed(step):
             machines = {self._machines[holder] for holder in self._holders[block] - self._hosts}
+            room -= len(machines) == 1
             if len(machines) >= COPIES or self._machines[peer] in machines:
                 continue
             start = block % len(willing)
             ranking = [*filter(None, [users.get(block)]), *willing[start:], *willing[:start]]
             if peer == next(keeper for keeper in ranking if self._machines[keeper] not in machines):
-                (further_copies if machines else first_copies).append(block)
-        return further_copies + first_copies
+                by_copies[len(machines)].append(block)
+        first, second, third = by_copies
+        of_friends = {use.block for use in self._from(step) if use.worker not in self._hosts}
+        of_hosts = [block for block in reversed(first) if block not in of_friends]
+        first = [block for block in first if block in of_friends] + of_hosts
+        return second + first[: max(0, room)] + third

@@ -277,9 +277,8 @@ class Supply:
             self._was_independent = is_independent
             self._world.event("corpus", lacking_bytes=self.order.bytes_of(lacking))
             amount = size(self.order.bytes_of(lacking))
-            self._note(
-                f"the others need this machine until they have {amount} more of the corpus" if lacking else INDEPENDENT
-            )
+            need = f"the others need this machine until they have {amount} more of the corpus"
+            self._note(f"{need}; a single friend gets that by about the middle of the run" if lacking else INDEPENDENT)
 
     def warn_if_leaving(self) -> None:
         """Tell a host that is asked to stop what that means for the others."""
