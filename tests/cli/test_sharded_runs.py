@@ -14,6 +14,7 @@ import pytest
 from sharded import shrink, write_texts
 from shoal.data.shards import indexing
 from shoal.data.shards.corpus import BlockWindows
+from shoal.data.shards.index import GROUP_BLOCKS
 from shoal.errors import Notice
 from shoal.utils.cache import disk_bytes
 from task_jobs import write_job
@@ -72,7 +73,7 @@ def test_the_order_is_the_same_for_any_workers_and_after_resuming_a_copy(
     assert final_loss(shoal, "simulate", RUN, "--resume", "--steps", STEPS) == loss
 
 
-def test_an_elastic_run_trains_on_one_block_at_a_time(shoal: Shoal, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_elastic_run_mixes_a_few_blocks_at_a_time(shoal: Shoal, monkeypatch: pytest.MonkeyPatch) -> None:
     blocks = []
     batch = BlockWindows.batch
 
@@ -83,7 +84,7 @@ def test_an_elastic_run_trains_on_one_block_at_a_time(shoal: Shoal, monkeypatch:
     monkeypatch.setattr(BlockWindows, "batch", recording)
     final_loss(shoal, "simulate", "job.toml", "--workers", 1, "--open")
     assert len(set().union(*blocks)) > 2
-    assert max(map(len, blocks)) <= 2  # a step may span the end of a block
+    assert 2 < max(map(len, blocks)) <= GROUP_BLOCKS + 1  # a step may span the end of a mix
 
 
 def test_a_run_ignores_text_that_was_added_later(shoal: Shoal) -> None:

@@ -2,16 +2,18 @@
 
 When a membership epoch begins, the rest of each pass is divided in proportion to the workers' shares, so all finish it
 in the same turn. A worker keeps the block that it has begun, and then gets those that it has on its disk. Only the last
-block of a worker's part may be shared with another. Everything here is a pure function of what the members report.
+block of a worker's part may be shared with another. A worker with a large share takes several blocks side by side, so
+that a step mixes as many as in a fixed run. Everything here is a pure function of what the members report.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import zip_longest
+from itertools import chain, takewhile, zip_longest
 
-from shoal.data.leases import Drawn, Leases, Span, length_of, part_of
+from shoal.data.leases import Drawn, Leases, Mix, Span, length_of, part_of, portions
 from shoal.data.shards import Index
 
 MOST_SPANS = 512
@@ -40,6 +42,13 @@ class BlockOrder:
         """The blocks of `spans`, in the order of their first use."""
         return [*dict.fromkeys(block for block, _ in self.cut(spans))]
 
+    def by_block(self, spans: Iterable[Span]) -> dict[int, list[Span]]:
+        """The parts of `spans` in each of their blocks."""
+        parts: dict[int, list[Span]] = {}
+        for block, span in self.cut(spans):
+            parts.setdefault(block, []).append(span)
+        return parts
+
     def rest_of_pass(self, leases: Leases) -> list[Span]:
         """The positions that remain of the latest pass that has begun, and of earlier ones; else those of the next."""
         windows = self.index.windows
@@ -59,10 +68,12 @@ class Claim:
     Args:
         leased: those that remained of its last lease, in their order.
         held: those that it can train on at once.
+        has_room: whether it may be asked to hold several mixes of blocks.
     """
 
     leased: Sequence[int] = ()
     held: Collection[int] = ()
+    has_room: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,6 +84,16 @@ class Use:
     worker: str | None
     first: int
     last: int
+
+
+def balanced(drawn: Drawn, order: BlockOrder) -> Drawn:
+    """`drawn`, which has just begun, so that the run ends with exactly the samples of its steps in its model.
+
+    A run of one pass would otherwise skip as many windows as its failures have cost.
+    """
+    surplus = drawn.leases.seen - drawn.since * order.batch
+    ahead = surplus if 0 < surplus < order.batch else 0  # the two sides of a partition may have done far more
+    return replace(drawn, until=order.steps, ahead=ahead, owed=max(0, -surplus))
 
 
 def with_block_leases(
@@ -86,39 +107,29 @@ def with_block_leases(
     """
     shares = {worker: share for worker, share in drawn.shares[0][1].items() if share}
     claims = {worker: claims.get(worker, Claim()) for worker in (*claims, *shares) if worker in shares}
-    queues: dict[str, list[Span]] = {worker: [] for worker in shares}
+    queues: dict[str, list[Mix]] = {worker: [] for worker in shares}
     needed = drawn.count(order.steps)
     leases = drawn.leases
     total = spans = 0
     while total < needed and spans < MOST_SPANS:
         rest = order.rest_of_pass(leases)
-        free: dict[int, list[Span]] = {}
-        for block, span in order.cut(rest):
-            if block in obtainable:
-                free.setdefault(block, []).append(span)
+        free = {block: parts for block, parts in order.by_block(rest).items() if block in obtainable}
         available = sum(map(length_of, free.values()))
         spans += len(free) + len(shares)
-        before = _portions(shares, total)
+        before = portions(shares, total)
         is_first = not total
         total = min(needed, total + available)
-        quotas = {worker: portion - before[worker] for worker, portion in _portions(shares, total).items()}
+        quotas = {worker: portion - before[worker] for worker, portion in portions(shares, total).items()}
         for worker, queue in _divided(free, quotas, claims).items():
-            queues[worker] += queue if is_first else sorted(queue)
-            claims[worker] = Claim(held={*claims[worker].held, *order.blocks_of(queue)})
+            claim = claims[worker]
+            blocks = order.by_block(queue if is_first else sorted(queue))
+            width = math.ceil(order.index.group_blocks * shares[worker] / sum(shares.values())) if claim.has_room else 1
+            queues[worker] += _mixes(blocks, width, claim.held)
+            claims[worker] = replace(claim, leased=(), held={*claim.held, *blocks})
         if available < length_of(rest):
             break
         leases = leases.after(available)
     return replace(drawn, queues={worker: _merged(queue) for worker, queue in queues.items()})
-
-
-def _portions(shares: Mapping[str, int], count: int) -> dict[str, int]:
-    """Each worker's part of the group's first `count` samples."""
-    turns, rest = divmod(count, sum(shares.values()))
-    portions: dict[str, int] = {}
-    for worker, share in shares.items():
-        portions[worker] = turns * share + min(share, rest)
-        rest = max(0, rest - share)
-    return portions
 
 
 def _divided(
@@ -159,14 +170,28 @@ def _divided(
     return queues
 
 
-def _merged(queue: Iterable[Span]) -> tuple[Span, ...]:
-    """`queue` in the same order, with spans that follow each other joined."""
-    merged: list[Span] = []
-    for start, stop in queue:
-        if merged and merged[-1][1] == start:
-            merged[-1] = (merged[-1][0], stop)
+def _mixes(blocks: Mapping[int, Sequence[Span]], width: int, held: Collection[int]) -> Iterator[Mix]:
+    """The spans of `blocks` in their order, in mixes of about equally many blocks and at most `width`.
+
+    The first mix needs no download if one block is `held`. From there they double, so that the downloads keep up.
+    """
+    waiting = [*blocks]
+    limit = min(width, max(1, len([*takewhile(held.__contains__, waiting)])))
+    while waiting:
+        count = len(waiting) // math.ceil(len(waiting) / limit)
+        yield tuple(span for block in waiting[:count] for span in blocks[block])
+        del waiting[:count]
+        limit = min(width, 2 * limit)
+
+
+def _merged(queue: Iterable[Mix]) -> tuple[Mix, ...]:
+    """`queue` in the same order, with single spans that follow each other joined."""
+    merged: list[Mix] = []
+    for mix in queue:
+        if merged and len(merged[-1]) == len(mix) == 1 and merged[-1][0][1] == mix[0][0]:
+            merged[-1] = ((merged[-1][0][0], mix[0][1]),)
         else:
-            merged.append((start, stop))
+            merged.append(mix)
     return tuple(merged)
 
 
@@ -186,12 +211,16 @@ def uses_of(drawn: Drawn, order: BlockOrder) -> list[Use]:
     """
     shares = drawn.shares[0][1]
 
-    def timed(spans: Iterable[Span], worker: str | None, share: int, turn: int) -> Iterator[Use]:
-        taken = 0
-        for block, (start, stop) in order.cut(spans):
-            first = drawn.step(turn + taken // share)
-            taken += stop - start
-            yield Use(block=block, worker=worker, first=first, last=drawn.step(turn + (taken - 1) // share))
+    def timed(queue: Iterable[Mix], worker: str | None, share: int, turn: int) -> Iterator[Use]:
+        taken = share * drawn.draws(turn)
+        for mix in chain.from_iterable(map(unjoined, queue)):
+            first = drawn.step_of(taken // share)
+            taken += length_of(mix)
+            last = drawn.step_of((taken - 1) // share)
+            yield from (Use(block=block, worker=worker, first=first, last=last) for block in order.blocks_of(mix))
+
+    def unjoined(mix: Mix) -> list[Mix]:
+        return [mix] if len(mix) > 1 else [(span,) for _, span in order.cut(mix)]
 
     uses: list[Use] = []
     for worker in drawn.queues:
@@ -199,6 +228,7 @@ def uses_of(drawn: Drawn, order: BlockOrder) -> list[Use]:
     shared = drawn.shared
     needed = drawn.count(order.steps) - (shared.seen - drawn.leases.seen)
     horizon = length_of(order.rest_of_pass(shared)) + order.index.windows
-    later = [*timed(shared.spans(0, min(needed, horizon)), None, sum(shares.values()), drawn.shared_from)]
+    common = [(span,) for span in shared.spans(0, min(needed, horizon))]
+    later = [*timed(common, None, sum(shares.values()), drawn.shared_from)]
     uses += [replace(use, last=order.steps) for use in later] if needed > horizon else later
     return sorted(uses, key=lambda use: use.first)

@@ -11,14 +11,17 @@ Where a member has only some of the data, each worker instead takes its samples 
 from __future__ import annotations
 
 import math
-from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from fractions import Fraction
 from functools import cached_property
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise
 
 Span = tuple[int, int]
 """A half-open range of positions."""
+Mix = tuple[Span, ...]
+"""Spans that are taken side by side, each from its start and in proportion to its length."""
 
 
 @dataclass(frozen=True)
@@ -88,8 +91,10 @@ class Drawn:
         shares: (first step, samples per turn of each worker, in drawing order); the first entry is for step `since`.
         stride: the samples that the workers take at once, in one *turn*, over those of one of the job's steps. It
             need not be whole: a step is done once all its samples are. A turn's samples belong to its first step.
-        until: the length of the run, which may cut the last turn short; None with a stride of 1.
-        ahead: with a larger stride, the samples of step `since` that an earlier group has taken.
+        until: the length of the run, which may cut the last turn short. It is needed with `stride`, `ahead` and `owed`.
+        ahead: the samples of step `since` that an earlier group has taken.
+        owed: the samples of earlier steps whose work was lost, and which this group makes up for. In each turn the
+            workers *draw* their shares once; for these, they draw twice in evenly spaced turns up to the last.
         queues: worker → the positions that it has leased, in its order. From the first turn for which one of them is
             too short, all workers share what remains of `leases`.
     """
@@ -100,7 +105,8 @@ class Drawn:
     stride: float = 1
     until: int | None = None
     ahead: int = 0
-    queues: Mapping[str, tuple[Span, ...]] = field(default_factory=dict[str, tuple[Span, ...]])
+    owed: int = 0
+    queues: Mapping[str, tuple[Mix, ...]] = field(default_factory=dict[str, tuple[Mix, ...]])
 
     def turn(self, t: int) -> int:
         """The number of the first turn from step `t` on. Turns are numbered from `since`, without gaps."""
@@ -125,8 +131,23 @@ class Drawn:
 
     def count(self, upto: int) -> int:
         """The samples of the turns that begin before step `upto`."""
-        count = (self.turn(upto) - self.since) * self._size
-        return count if self.until is None else min(count, self._samples_until(self.until))
+        count = self.draws(self.turn(upto)) * self._size
+        return count if self.until is None else min(count, self._samples_until(self.until) + self.owed)
+
+    def draws(self, turn: int) -> int:
+        """The number of times that the workers have taken their shares before `turn`."""
+        return math.floor((turn - self.since) * self._draws_per_turn)
+
+    def step_of(self, draw: int) -> int:
+        """The first step of the turn that has this draw. Draws are numbered from 0."""
+        return self.step(self.since + math.ceil((draw + 1) / self._draws_per_turn) - 1)
+
+    @cached_property
+    def _draws_per_turn(self) -> Fraction | int:
+        if not self.owed or self.until is None or self.until <= self.since:
+            return 1
+        draws = math.ceil((self._samples_until(self.until) + self.owed) / self._size)
+        return min(2, Fraction(draws, self.turn(self.until) - self.since))
 
     @property
     def _size(self) -> int:
@@ -147,9 +168,9 @@ class Drawn:
         if self.step(self.turn(t)) != t:
             return []
         start = self.count(t)
-        for name, count in latest.items():
+        for name, count in portions(latest, self.count(t + 1) - start).items():
             if name == peer:
-                return self._entries(peer, self.turn(t), start, min(start + count, self.count(t + 1)))
+                return self._entries(peer, self.turn(t), start, start + count)
             start += count
         return []
 
@@ -157,49 +178,45 @@ class Drawn:
         """The positions of the group's samples `start` to `stop`, which `peer` takes in `turn`."""
         if turn < self.shared_from:
             taken = self._taken(peer, turn)
-            return part_of(self.queues.get(peer, ()), taken, taken + stop - start)
+            return [*chain(*part_of_queue(self.queues.get(peer, ()), taken, taken + stop - start))]
         leased = self.shared.seen - self.leases.seen
         return self.shared.spans(start - leased, stop - leased)
 
-    def leased(self, t: int, peer: str) -> list[Span]:
+    def leased(self, t: int, peer: str) -> list[Mix]:
         """The positions that `peer` will take from its own queue, from step `t` on."""
-        return part_of(self.queues.get(peer, ()), self._taken(peer, self.turn(t)), self._taken(peer, self.shared_from))
+        start = self._taken(peer, self.turn(t))
+        return part_of_queue(self.queues.get(peer, ()), start, self._taken(peer, self.shared_from))
 
     @cached_property
     def shared_from(self) -> int:
         """The first turn in which the workers take their samples from `shared` instead of their `queues`."""
         if not self.queues:
             return self.since
-        lengths = {peer: length_of(queue) for peer, queue in self.queues.items()}
-        if self.until is not None and len(self.shares) == 1 and sum(lengths.values()) == self.count(self.until):
+        lengths = {peer: sum(map(length_of, self.queues.get(peer, ()))) for _, shares in self.shares for peer in shares}
+        total = sum(lengths.values())
+        if self.until is not None and len(self.shares) == 1 and total == self.count(self.until):
             return self.turn(self.until)  # the last turn may be short
-        end = self.since
-        for first, stop, shares in self._periods():
-            end = first + min(lengths.get(peer, 0) // share for peer, share in shares.items() if share)
-            if end < stop:
-                break
-            for peer in lengths:
-                lengths[peer] -= int(stop - first) * shares.get(peer, 0)
-        return end
+
+        def is_too_late(turn: int) -> bool:
+            return any(self._taken(peer, turn + 1) > length for peer, length in lengths.items())
+
+        return self.since + bisect_left(range(self.since, self.since + total), True, key=is_too_late)
 
     @cached_property
     def shared(self) -> Leases:
         """The queue at the turn `shared_from`."""
         return self._after_leased(self.shared_from)
 
-    def _periods(self) -> list[tuple[int, float, Mapping[str, int]]]:
-        """The first turn, the end and the shares of each entry of `shares`."""
-        firsts = [self.turn(step) for step, _ in self.shares]
-        return [*zip(firsts, [*firsts[1:], math.inf], (shares for _, shares in self.shares), strict=True)]
-
     def _taken(self, peer: str, turn: int) -> int:
         """The shares of `peer` in the turns before `turn`."""
-        return sum(max(0, int(min(turn, stop)) - first) * each.get(peer, 0) for first, stop, each in self._periods())
+        bounds = [self.draws(min(turn, self.turn(step))) for step, _ in self.shares]
+        periods = zip(pairwise([*bounds, self.draws(turn)]), self.shares, strict=True)
+        return sum((stop - first) * shares.get(peer, 0) for (first, stop), (_, shares) in periods)
 
     def _after_leased(self, turn: int) -> Leases:
         """The queue at `turn`, which is at most `shared_from`."""
-        taken = (part_of(queue, 0, self._taken(peer, turn)) for peer, queue in self.queues.items())
-        return self.leases.without(span for spans in taken for span in spans)
+        taken = (mix for peer, queue in self.queues.items() for mix in part_of_queue(queue, 0, self._taken(peer, turn)))
+        return self.leases.without(chain(*taken))
 
     def remaining(self, upto: int) -> Leases:
         """The queue after all turns that begin before step `upto`, if none of their samples is lost."""
@@ -241,6 +258,43 @@ def part_of(spans: Iterable[Span], start: int, stop: int) -> list[Span]:
             part.append(span)
         offset += last - first
     return part
+
+
+def part_of_queue(queue: Iterable[Mix], start: int, stop: int) -> list[Mix]:
+    """The positions of entries `start` to `stop` (exclusive) of `queue`, by the mixes that they are in."""
+    part: list[Mix] = []
+    offset = 0
+    for mix in queue:
+        if offset >= stop:
+            break
+        length = length_of(mix)
+        first = max(0, start - offset)
+        last = min(length, stop - offset)
+        if first < last:
+            spans = zip(_reached(mix, first), _reached(mix, last), strict=True)
+            part.append(tuple(span for span in spans if span[0] < span[1]))
+        offset += length
+    return part
+
+
+def _reached(mix: Mix, count: int) -> Iterator[int]:
+    """The next position of each span, once `count` entries of `mix` are taken. None of them falls as `count` grows."""
+    length = length_of(mix)
+    for start, stop in mix:
+        taken = count * (stop - start) // length
+        yield start + taken
+        count -= taken
+        length -= stop - start
+
+
+def portions(shares: Mapping[str, int], count: int) -> dict[str, int]:
+    """Each worker's part of `count` samples, of which they take their shares in rotation."""
+    draws, rest = divmod(count, sum(shares.values()))
+    parts: dict[str, int] = {}
+    for worker, share in shares.items():
+        parts[worker] = draws * share + min(share, rest)
+        rest = max(0, rest - share)
+    return parts
 
 
 def joined(spans: Iterable[Span]) -> tuple[Span, ...]:

@@ -6,6 +6,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from random import Random
 from unittest import mock
 
 from runtime.elastic import crowds
@@ -15,7 +16,7 @@ from shoal.runtime.elastic import controller
 from shoal.runtime.step.trainer import Trainer
 from shoal.runtime.worker import Outcome, Report, work
 from shoal.runtime.worlds.settings import WorldSettings
-from shoal.simulation.virtual.faults import Fault
+from shoal.simulation.virtual.faults import Arrive, Crash, Fault
 from shoal.simulation.virtual.shard_cache import VirtualShardCache
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.wire import Wire
@@ -88,6 +89,31 @@ class Club:
         return [event for event in self.events if event.kind == kind]
 
 
+def comings_and_goings(seed: int, members: int, seconds: float) -> tuple[list[Fault], dict[Peer, float]]:
+    """The `faults` and `stops` of a run that takes about `seconds`.
+
+    The friends come in its first half. Two in three leave again, by Ctrl-C, a crash or a power cut, and a third of
+    these return with their disks.
+    """
+    random = Random(seed)
+    faults: list[Fault] = []
+    stops: dict[Peer, float] = {}
+    for friend in crowds.Crowd(members=members).peers[1:]:
+        arrival_s = random.uniform(1, seconds / 2)
+        departure_s = arrival_s + random.uniform(0.1, 0.5) * seconds
+        faults.append(Arrive(friend, arrival_s))
+        if random.random() < 1 / 3:
+            continue
+        way = random.choice(["Ctrl-C", "crash", "power cut"])
+        if way == "Ctrl-C":
+            stops[friend] = departure_s
+        else:
+            faults.append(Crash(friend, at=departure_s, silent=way == "power cut"))
+        if random.random() < 1 / 3:
+            faults.append(Arrive(friend, departure_s + random.uniform(0.1, 0.3) * seconds))
+    return faults, stops
+
+
 def play(
     index: Index,
     members: int,
@@ -123,16 +149,28 @@ def play(
         network_seed=seed,
     )
     step = Trainer.step
+    recover = Trainer.recover
 
-    async def recorded(trainer: Trainer, t: int):
+    def positions_in(trainer: Trainer, t: int) -> list[int]:
+        return [position for span in trainer.drawn.spans(t, trainer.world.me) for position in range(*span)]
+
+    def record(trainer: Trainer, t: int) -> None:
+        is_skipped = any(start <= t < stop for start, stop in trainer.skipped_steps)
+        if (positions := positions_in(trainer, t)) and not is_skipped:
+            club.passes[trainer.world.me].append((trainer.world.now(), t, positions))
+
+    async def recorded_step(trainer: Trainer, t: int):
         me = trainer.world.me
-        positions = [position for span in trainer.drawn.spans(t, me) for position in range(*span)]
-        shards = {shard for position in positions for shard in index.block_at(job.run.seed, position).shards}
-        club.unheld += [(me, shard) for shard in shards if not disks[me].has(shard)]
+        blocks = {index.block_at(job.run.seed, position) for position in positions_in(trainer, t)}
+        club.unheld += [(me, shard) for block in blocks for shard in block.shards if not disks[me].has(shard)]
         tally = await step(trainer, t)
-        if positions and not any(start <= t < stop for start, stop in trainer.skipped_steps):
-            club.passes[me].append((trainer.world.now(), t, positions))
+        record(trainer, t)
         return tally
+
+    async def recorded_recovery(trainer: Trainer, t: int) -> int:
+        if (done := await recover(trainer, t)) > t:
+            record(trainer, t)
+        return done
 
     async def program(world: World) -> Outcome:
         me = world.me
@@ -148,7 +186,10 @@ def play(
             is_host=me == HOST,
         )
 
-    with mock.patch.object(Trainer, "step", recorded), mock.patch.object(controller, "MEMBERS_WAIT_S", MEMBERS_WAIT_S):
+    with (
+        mock.patch.multiple(Trainer, step=recorded_step, recover=recorded_recovery),
+        mock.patch.object(controller, "MEMBERS_WAIT_S", MEMBERS_WAIT_S),
+    ):
         club.results = simulation.run(program, peers=[HOST], return_exceptions=True)
     club.events = sorted((e for trace in simulation.traces.values() for e in trace.events), key=lambda e: e.at)
     return club

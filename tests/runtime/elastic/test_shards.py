@@ -22,6 +22,7 @@ from shoal.runtime.elastic.stages import placement
 from shoal.simulation.jobs.simulate import rehearse
 from shoal.simulation.virtual.faults import Arrive, Crash
 from shoal.simulation.virtual.shard_cache import VirtualShardCache
+from soak import some
 
 pytestmark = pytest.mark.system
 
@@ -35,19 +36,29 @@ def corpus_bytes(index: Index) -> int:
     return sum(map(index.shard_bytes, range(len(index.shards))))
 
 
-def test_the_host_uploads_a_pass_about_once_to_eight_members_who_come_and_go() -> None:
+@pytest.mark.parametrize("seed", some(range(100, 112), 1))
+def test_the_host_uploads_a_pass_about_once_to_eight_members_who_come_and_go(seed: int) -> None:
     index = Index.synthetic(blocks=40, shards=2, windows=80, sequence=8192)
-    arrivals = [1, 1, 1, 40, 60, 150, 260]
-    faults = [Arrive(f"friend-{k}", at) for k, at in enumerate(arrivals, 1)]
-    faults += [Crash("friend-2", at=200, silent=True), Arrive("friend-1", 330), Crash("friend-5", at=380)]
-    club = clubs.play(index, 8, faults=faults, stops={"friend-1": 120, "friend-3": 300, "friend-4": 440})
+    faults, stops = clubs.comings_and_goings(seed, 8, seconds=600)
+    club = clubs.play(index, 8, faults=faults, stops=stops, seed=seed)
 
-    club.check_complete(HOST, "friend-1", "friend-6", "friend-7")
-    assert len(club.passes) == 8
+    club.check_complete(HOST)
     trained = club.surviving
     assert max(trained) < index.windows
     assert len(trained) > 0.98 * index.windows
     assert club.shard_bytes(HOST) <= 1.5 * corpus_bytes(index) * len(trained) / index.windows
+
+
+def test_a_single_friend_takes_little_with_it_and_the_next_becomes_independent() -> None:
+    index = Index.synthetic(blocks=40, shards=2, windows=24, sequence=8192)
+    faults = [Arrive(FIRST, 1.0), Crash(FIRST, at=120), Arrive(SECOND, 130)]
+    club = clubs.play(index, 3, faults=faults)
+
+    club.check_complete(HOST, SECOND)
+    assert sorted(club.surviving) == list(range(index.windows))
+    assert club.shard_bytes(HOST) < 1.1 * corpus_bytes(index)
+    (independent_at,) = club.said(HOST, INDEPENDENT)
+    assert max(t for at, t, _ in club.passes[HOST] if at < independent_at) < 0.6 * club.results[HOST].step
 
 
 def test_friends_finish_without_a_host_who_was_told_that_they_can() -> None:
@@ -76,7 +87,7 @@ def test_friends_use_up_their_blocks_and_then_wait_for_the_host(returns: bool) -
     if returns:
         club.check_complete(HOST, FIRST)
         assert sorted(club.surviving)[: index.windows] == list(range(index.windows))
-        assert len(club.surviving) == 2 * index.windows - club.results[FIRST].again
+        assert len(club.surviving) == 2 * index.windows
     else:
         assert isinstance(club.results[FIRST], UserError)
         assert "none of those present has" in str(club.results[FIRST])
@@ -158,7 +169,7 @@ class Stalling(VirtualShardCache):
 
     def put(self, shard: int, content: bytes) -> None:
         self._puts += 1
-        if 2 < self._puts <= 7:
+        if 2 < self._puts <= 9:
             raise OSError(28, "No space left on device")
         super().put(shard, content)
 
@@ -170,7 +181,7 @@ def test_the_others_go_on_without_a_member_that_lacks_its_next_block_until_it_ha
     club.check_complete(HOST, FIRST)
     assert len(club.said(FIRST, "shards cannot be stored: No space left on device")) == 1
     assert club.said(FIRST, "receiving this member's next shards of the corpus")
-    _, dismissed_at = club.said(HOST, "no samples for friend-1 until")
+    (dismissed_at,) = club.said(HOST, "no samples for friend-1 until")
     back_at = min(at for at, _, _ in club.passes[FIRST] if at > dismissed_at)
     assert sum(dismissed_at < at < back_at for at, _, _ in club.passes[HOST]) > 3
     assert not [report for _, _, report in club.reports if report.fields.get("left")]

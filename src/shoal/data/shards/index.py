@@ -2,8 +2,8 @@
 
 A block is a set of shards from all over the corpus. Its number of windows is fixed here, before most blocks are
 tokenised, so the order is a pure function of the index and the seed. Each pass permutes the blocks, and shuffles the
-windows of a few consecutive ones together. An elastic run leases blocks to its members, and so shuffles each by itself.
-The first block is counted exactly, and opens the first pass alone.
+windows of a few consecutive ones together. An elastic run shuffles each by itself, and its leases mix them
+(`shoal.data.block_leases`). The first block is counted exactly, and opens the first pass alone.
 """
 
 from __future__ import annotations
@@ -270,7 +270,7 @@ class Index(Stored):
         while (position := start + len(ids)) < stop:
             group = self.group_at(seed, position, leased=leased)
             first = group[0].start
-            shuffled = order.permutation(f"{seed}/{first}", group[-1].stop - first)
+            shuffled = _shuffle(f"{seed}/{first}", group[-1].stop - first)
             drawn = first + shuffled[position - first : stop - first]
             shifts = np.array([self.first_ids[block.number] - block.start for block in group])
             ids += (drawn + shifts[np.searchsorted([block.stop for block in group], drawn, side="right")]).tolist()
@@ -299,6 +299,10 @@ def window_of(number: int, windows: int, count: int, sequence: int) -> Window:
 def _windows_for(count: int, sequence: int) -> int:
     whole, rest = divmod(max(0, count - 1), sequence)
     return whole + (whole > 0 and rest > math.floor(MOST_SKIPPED * count))
+
+
+_shuffle = lru_cache(maxsize=2 * GROUP_BLOCKS)(order.permutation)
+"""A worker of an elastic run draws from several blocks in each step."""
 
 
 @lru_cache(maxsize=4)

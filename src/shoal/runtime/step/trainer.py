@@ -244,7 +244,8 @@ class Trainer:
         share = self.shares[name]
         loaded = self.pipeline.loaded
         if loaded is None:
-            return range(share)
+            turn = self.drawn.turn(t)
+            return range(share * (self.drawn.draws(turn + 1) - self.drawn.draws(turn)))
         job = self.pipeline.job
         if share and self.divides_by_cost:
             return self._part_by_cost(t, name)

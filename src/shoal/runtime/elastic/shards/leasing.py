@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from itertools import chain
 from typing import Any
 
 from shoal.core.world import Peer
 from shoal.data import Drawn, Leases
-from shoal.data.block_leases import BlockOrder, Claim, blocks_for_step, with_block_leases
+from shoal.data.block_leases import BlockOrder, Claim, balanced, blocks_for_step, with_block_leases
 from shoal.runtime.elastic.decision import with_absent
 from shoal.runtime.elastic.reports import Reports, Stock
 from shoal.utils.text import names, size
 
 BLOCKS_AHEAD = 3
-"""A worker fetches so many of its next blocks at once, including the one that it trains on."""
+"""A worker fetches so many of its next blocks at once, including those that it trains on; more if it mixes them."""
 
 
 def stocks_of(reports: Reports[Any]) -> dict[Peer, Stock]:
@@ -40,7 +41,7 @@ def without_data(order: BlockOrder, leases: Leases, stocks: Mapping[Peer, Stock]
 def leased(
     drawn: Drawn, order: BlockOrder, stocks: Mapping[Peer, Stock], earlier: Mapping[Peer, tuple[Drawn, int]]
 ) -> Drawn:
-    """`drawn` with whole blocks for each worker.
+    """`drawn` with whole blocks for each worker, and with further samples for the work that was lost.
 
     Args:
         earlier: member → the samples of its last epoch, and the steps that it has done.
@@ -48,10 +49,11 @@ def leased(
     claims: dict[Peer, Claim] = {}
     for peer in sorted(stocks, key=lambda peer: -earlier[peer][1] if peer in earlier else 0):
         stock = stocks[peer]
-        blocks = order.blocks_of(earlier[peer][0].leased(earlier[peer][1], peer)) if peer in earlier else []
+        blocks = order.blocks_of(chain(*earlier[peer][0].leased(earlier[peer][1], peer))) if peer in earlier else []
         can_make_any = stock.is_origin and not stock.has_waited  # so it leaves the others the blocks that they have
-        claims[peer] = Claim(leased=blocks, held={*(blocks[:BLOCKS_AHEAD] if can_make_any else stock.blocks)})
-    return with_block_leases(drawn, order, claims, obtainable(order, stocks))
+        held = blocks[: max(BLOCKS_AHEAD, order.index.group_blocks)] if can_make_any else stock.blocks
+        claims[peer] = Claim(leased=blocks, held={*held}, has_room=stock.keeps or stock.is_origin)
+    return with_block_leases(balanced(drawn, order), order, claims, obtainable(order, stocks))
 
 
 def in_fixed_order(order: BlockOrder, step: int, reader: Peer) -> Drawn:
