@@ -293,6 +293,12 @@ class World(Protocol):
         ...
 
     @property
+    def shut_out(self) -> Mapping[Peer, tuple[Peer, ...]]:
+        """The peers, perhaps this one, that reach only some members of an elastic run and so cannot join it → the
+        members that they do not reach."""
+        ...
+
+    @property
     def founder(self) -> bool:
         """Whether this peer may train without having met a member: it began the run, or returns with a checkpoint."""
         ...

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Literal, TypeVar
 
@@ -67,6 +67,10 @@ class WorldView:
     @property
     def departed(self) -> tuple[Peer, ...]:
         return self._world.departed
+
+    @property
+    def shut_out(self) -> Mapping[Peer, tuple[Peer, ...]]:
+        return self._world.shut_out
 
     @property
     def founder(self) -> bool:

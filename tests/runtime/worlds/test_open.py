@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import combinations
 from random import Random
 
 import pytest
@@ -11,8 +12,11 @@ import torch
 from runtime.worlds.clusters import flat
 from shoal.core.world import Members, Peer, Tag, World, dense
 from shoal.errors import PeerLost
+from shoal.runtime.worlds.membership.voting import CUT_S
+from shoal.runtime.worlds.peer import ROSTER
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Part, Partition
 from shoal.simulation.virtual.simulation import Simulation
+from shoal.simulation.virtual.wire import Wire
 from soak import some
 
 STEP_S = 0.1
@@ -228,3 +232,39 @@ def test_members_agree_under_random_fault_schedules(seed: int) -> None:
     gone = {fault.peer for fault in faults if isinstance(fault, Part)}
     assert set(last) == results.keys() - gone
     assert {members.peers for members in last.values()} == {tuple(sorted(last))}
+
+
+CUT_PEERS = A, B, C, D, E
+
+
+@pytest.mark.parametrize(
+    ("paths", "excluded"),
+    [
+        *(([pair], None) for pair in combinations(CUT_PEERS[:4], 2)),
+        ([(B, C), (B, D), (B, E)], B),
+        ([(A, C), (A, D), (A, E)], A),
+    ],
+)
+def test_cut_paths_cost_one_member_and_few_messages(paths: list[tuple[Peer, Peer]], excluded: Peer | None) -> None:
+    """The program trains on wherever it is, so the member that is shut out does so alone."""
+    cut = Partition((), 1.0, 20.0, links=frozenset(paths))
+    wire = Wire(SILENCE_S)
+    simulation = Simulation(flat(5, latency=1e-3), faults=[cut], open=True, peer_deadline=SILENCE_S, wire=wire)
+    seen = simulation.run(partial(counting, steps=240))
+    (alone,) = [peer for peer in CUT_PEERS if seen[peer][100][2] == 1]
+    assert alone in ([excluded] if excluded else paths[0])
+    for peer in {*CUT_PEERS} - {alone}:
+        assert sum(count == 4 for _, _, count in seen[peer]) >= 0.9 * (cut.seconds - SILENCE_S - CUT_S) / STEP_S
+    assert {each[-1][2] for each in seen.values()} == {5}
+    assert sum(kinds[ROSTER] for kinds in wire.uploads.values()) < 100e3
+
+
+def test_two_newcomers_that_cannot_reach_each_other_do_not_keep_each_other_out() -> None:
+    seen = run(3, Arrive(B, 1.0), Arrive(C, 1.0), Partition((), 0.0, 3.0, links=frozenset({(B, C)})), first=1)
+    assert seen[B][0][0] <= 14
+    assert 28 <= seen[C][0][0] <= 34
+
+
+def test_two_members_that_wake_at_the_same_instant_rejoin() -> None:
+    seen = run(3, Freeze(B, 1.0, 2.0), Freeze(C, 1.0, 2.0))
+    assert [count for t, _, count in seen[A] if t >= 30] == [3] * (STEPS - 30)

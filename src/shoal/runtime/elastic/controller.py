@@ -15,8 +15,9 @@ from typing import Generic
 
 from shoal.core.world import Members, Peer
 from shoal.errors import LACKS_MEMBERS, PeerError, PeerLost, UserError
-from shoal.runtime.elastic.clock import RegroupClock
+from shoal.runtime.elastic.clock import POLL_S, RegroupClock
 from shoal.runtime.elastic.closing import FINISHED_APART, RunEnding
+from shoal.runtime.elastic.cut_paths import CutPaths
 from shoal.runtime.elastic.decision import Decision, OrderT, Role, bypass_reason
 from shoal.runtime.elastic.departure import Departure
 from shoal.runtime.elastic.lapses import Lapses
@@ -59,6 +60,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         self._run_options = member.run_options
         self._supply = member.supply
         self._ending = RunEnding(member)
+        self._cuts = CutPaths(member)
         self._clock = RegroupClock(member.world, member.history)
         self._departure = Departure(member, is_sharded=layout.is_sharded)
         self._previous: Decision[OrderT] | None = None
@@ -88,10 +90,8 @@ class Controller(Membership, Generic[HeldT, OrderT]):
     async def enter(self, last: Parts | None) -> Epoch | None:
         world = self._world
         while world.me in world.peers:
-            if self._ending.postpones_meeting:
-                self._member.show_wait("waiting for the other members to call, in order to end the run")
-                if await self._clock.await_change(lambda: not self._ending.expects_others):
-                    continue
+            if await self._await_others():
+                continue
             match await self._begin(last):
                 case Epoch() as epoch:
                     self._is_training = True
@@ -103,6 +103,23 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             if not goes_on:
                 break
         return None
+
+    async def _await_others(self) -> bool:
+        """Put off a meeting without the other members, if they are expected. Returns whether some have come."""
+        if self._cuts.must_wait:
+            deadline = self._world.now() + MEMBERS_WAIT_S
+            self._member.show_wait(f"waiting for a connection to {names(self._world.shut_out[self._world.me])}")
+
+            def is_over() -> bool:
+                self._cuts.poll()
+                return not self._cuts.must_wait or self._world.now() > deadline
+
+            if await self._clock.await_change(is_over):
+                return True
+        if not self._ending.postpones_meeting:
+            return False
+        self._member.show_wait("waiting for the other members to call, in order to end the run")
+        return await self._clock.await_change(lambda: not self._ending.expects_others)
 
     async def _begin(self, last: Parts | None) -> Epoch | Idle | None:
         """Report, decide and move. Returns as `ElasticLayout.move`."""
@@ -350,6 +367,11 @@ class Controller(Membership, Generic[HeldT, OrderT]):
     def _poll(self) -> None:
         self._warn_host()
         self._departure.depart_if_asked()
+        self._poll_others()
+
+    def _poll_others(self) -> None:
+        if self._cuts.poll() and self._cuts.must_wait:
+            self._member.monitor.renew("this member reaches only some of the others")
         self._ending.poll()
         self._layout.poll()
 
@@ -375,14 +397,27 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         elif self._is_training:
             self._warn_host()
             self._departure.hand_over_if_asked()
-            self._ending.poll()
-            self._layout.poll()
+            self._poll_others()
         before = self._world.members
-        members = await self._clock.regroup(self._clock.now)
+        members = await (self._clock.regroup(self._clock.now) if self._is_training else self._await_agreement())
         if members == before and self._admits_before_first_step():
             self._clock.advance()
             return await self._clock.regroup(self._clock.now)
         return members
+
+    async def _await_agreement(self) -> Members:
+        """Between attempts, wait to be admitted, or for the members that are left after a failure."""
+
+        async def watch() -> None:
+            while True:
+                await self._world.sleep(POLL_S)
+                self._cuts.poll()
+
+        watching = self._world.spawn(watch(), "agreement")
+        try:
+            return await self._clock.regroup(self._clock.now)
+        finally:
+            watching.cancel()
 
     def _admits_before_first_step(self) -> bool:
         """Whether members have asked to join while this one, alone, was evaluating the initial model. `World.regroup`

@@ -10,10 +10,12 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 
-from shoal.core.world import Members, Peer, Work, World
+from shoal.core.world import Members, Payload, Peer, Tag, Work, World
 from shoal.errors import PeerLost
 from shoal.job import Job
-from shoal.runtime.elastic.closing import FINISHED_APART
+from shoal.runtime.elastic.closing import FINISHED_APART, RECONNECT_DEADLINES
+from shoal.runtime.elastic.cut_paths import LastingCuts
+from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.meeting import has_begun
 from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.history import History
@@ -23,6 +25,7 @@ from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.utils.text import names
 
 POLL_S = 0.2
+RELIEF = "keeper-relief"
 TakePart = Callable[[RunOptions, History], Awaitable[Outcome]]
 
 
@@ -41,6 +44,8 @@ class ResultKeeper:
         self._take_part = take_part
         self._history = history
         self._deadline = world.now() + run_options.keep_s
+        self._cuts = LastingCuts(world, RECONNECT_DEADLINES * job.run.peer_deadline)
+        self._relieved = set[Peer]()
 
     async def keep(self, outcome: Outcome) -> Outcome:
         """Stay in the run until the host has the result, or until this member gives up. Returns `outcome`, with the
@@ -73,7 +78,8 @@ class ResultKeeper:
         return bool(run_options.keep_s) and history.attendance.is_owed(history.done)
 
     def _has_given_up(self) -> bool:
-        return self._run_options.should_stop() or self._world.now() >= self._deadline
+        world = self._world
+        return self._run_options.should_stop() or world.now() >= self._deadline or bool(world.inbox(RELIEF))
 
     async def _has_admitted_latecomer(self) -> bool:
         """Whether the members agreed to admit another during the last step. Left to itself, it would repeat the last
@@ -112,8 +118,18 @@ class ResultKeeper:
             if world.change_agreed():
                 await self._enter_next_epoch()
             else:
+                await self._relieve_unreached()
                 await world.sleep(POLL_S)
         return False
+
+    async def _relieve_unreached(self) -> None:
+        """Tell the members that the host cannot reach to leave, since it can join only then. Those of a pool stay,
+        because they may have the only copy of a shard."""
+        cuts = {} if is_pooled(self._job) else self._cuts.poll()
+        unreached = {peer for host in self._history.attendance.hosts for peer in cuts.get(host, ())}
+        for peer in sorted(unreached - self._relieved):
+            self._relieved.add(peer)
+            await self._world.send(peer, Tag(RELIEF), Payload((), 0))
 
     async def _hand_over(self) -> None:
         """Resume from the last checkpoint and finish the run again, which gives the present members the result."""

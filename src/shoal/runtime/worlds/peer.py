@@ -116,6 +116,10 @@ class PeerWorld(ABC):
         return () if self.roster is None else tuple(sorted(self.roster.departed))
 
     @property
+    def shut_out(self) -> Mapping[Peer, tuple[Peer, ...]]:
+        return {} if self.roster is None else self.roster.shut_out
+
+    @property
     def founder(self) -> bool:
         return self.roster is None or self.roster.founder
 

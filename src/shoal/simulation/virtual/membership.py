@@ -88,6 +88,11 @@ class SimulatedMembership:
             if other is not worker:
                 self._connect((worker, other))
 
+    def wake(self, worker: SimulatedWorker[Any]) -> None:
+        """Reconnect `worker` after a sleep. Another that wakes at the same time may yet close their connection."""
+        self.reconnect(worker)
+        self._later(worker)
+
     def _connect(self, pair: tuple[SimulatedWorker[Any], SimulatedWorker[Any]]) -> None:
         now = self._loop.time()
         wakes = max(worker.sleep.awake(now) for worker in pair)

@@ -410,7 +410,7 @@ class _Run(Shared, Generic[T]):
             if frozen.running and worker.peer != frozen.peer:
                 self.lose([frozen], worker, "closed the connection after hearing nothing")
         if self._membership is not None:
-            self._membership.reconnect(frozen)
+            self._membership.wake(frozen)
 
     def _stuck(self) -> None:
         """End the run with a deadlock report."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from asyncio import AbstractEventLoop, Future
+from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -23,7 +24,8 @@ class Proposal:
 @dataclass(slots=True)
 class Ballot:
     """A proposal at its coordinator: the new members `peers` (including the newcomers in `guests`) and the departing
-    `leavers`. `broken`: a member has failed. `steps`: the answers so far."""
+    `leavers`. `broken`: a member has failed. `steps`: the answers so far. `missing`: the voters that each of those who
+    have answered cannot reach."""
 
     number: int
     peers: frozenset[Peer]
@@ -31,6 +33,7 @@ class Ballot:
     leavers: frozenset[Peer]
     broken: bool
     steps: dict[Peer, int] = field(default_factory=dict)
+    missing: dict[Peer, frozenset[Peer]] = field(default_factory=dict)
     epoch: int = 0
 
     @property
@@ -45,6 +48,22 @@ class Ballot:
     def members_step(self) -> int:
         """The largest answer of those that are members already."""
         return max((step for peer, step in self.steps.items() if peer not in self.guests), default=0)
+
+    @property
+    def cuts(self) -> set[frozenset[Peer]]:
+        """The pairs of voters that are not connected."""
+        return {frozenset((peer, other)) for peer, others in self.missing.items() for other in others}
+
+    def fewest_to_exclude(self) -> list[Peer]:
+        """One peer of each of the `cuts`: a newcomer if there is one, or else the peer with the most cuts."""
+        excluded = []
+        cuts = self.cuts
+        while cuts:
+            counts = Counter(peer for cut in cuts for peer in cut)
+            *_, peer = max((each in self.guests, count, each in self.leavers, each) for each, count in counts.items())
+            excluded.append(peer)
+            cuts = {cut for cut in cuts if peer not in cut}
+        return excluded
 
     def asks(self, peer: Peer) -> bool:
         """Whether to ask `peer` now. Members are asked after all newcomers have answered, so none waits for one."""

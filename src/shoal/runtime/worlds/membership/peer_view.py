@@ -13,6 +13,7 @@ from shoal.runtime.worlds.membership.ballot import rank
 EMPTY_NOTE: Mapping[str, Any] = {
     "members": None,
     "absent": [],
+    "unreached": [],
     "knocks": False,
     "with": [],
     "answered": -1,
@@ -39,6 +40,8 @@ class PeerView:
         guests: peers that ask to join.
         siblings: guest → the other workers of its host.
         restarted: members that have crashed and restarted without their state.
+        excluded: members and guests that this peer leaves out of its ballots, since they do not reach all others.
+        shut_out: peers of another membership → the members of this one that they say they cannot reach.
         leavers: members that want to leave.
         answered: the epoch of the membership whose proposal this peer answered before it was a member of any.
         departs: whether this peer wants to leave.
@@ -52,6 +55,8 @@ class PeerView:
     guests: set[Peer] = field(default_factory=set[Peer])
     siblings: dict[Peer, set[Peer]] = field(default_factory=dict[Peer, set[Peer]])
     restarted: set[Peer] = field(default_factory=set[Peer])
+    excluded: set[Peer] = field(default_factory=set[Peer])
+    shut_out: dict[Peer, tuple[Peer, ...]] = field(default_factory=dict[Peer, tuple[Peer, ...]])
     leavers: set[Peer] = field(default_factory=set[Peer])
     answered: int = -1
     departs: bool = False
@@ -74,7 +79,7 @@ class PeerView:
     def there(self) -> set[Peer]:
         """The members that are known to be connected and still in this membership."""
         assert self.members is not None
-        return {p for p in self.members.peers if p in self.here and p not in self.elsewhere and p not in self.restarted}
+        return self.here.intersection(self.members.peers) - self.elsewhere.keys() - self.restarted - self.excluded
 
     def first(self) -> Peer:
         """The coordinator: the first reachable member, preferring one that is not leaving."""
@@ -87,9 +92,24 @@ class PeerView:
         best = max(reachable, key=rank, default=None)
         if best is None or self.departs or (self.preparing and self.members is None):
             return None
-        if self.members is not None and (len(self.there()), self.members.since, self.members.mark) >= rank(best):
-            return None
-        return best
+        return best if self._is_outranked_by(best) else None
+
+    def unreached(self) -> tuple[Peer, ...]:
+        """The peers whose missing connections keep this one from joining the membership that ranks highest."""
+        best = max(self.elsewhere.values(), key=rank, default=None)
+        if best is None or not self._is_outranked_by(best) or self.preferred() is not None:
+            return ()
+        return tuple(peer for peer in best.peers if peer not in self.here)
+
+    def _is_outranked_by(self, other: Members) -> bool:
+        return self.members is None or (len(self.there()), self.members.since, self.members.mark) < rank(other)
+
+    def record_unreached(self, peer: Peer, unreached: Iterable[Peer]) -> None:
+        """Record what `peer` reports as its `unreached`."""
+        if members := tuple(other for other in unreached if self.is_member(other)):
+            self.shut_out[peer] = members
+        else:
+            self.shut_out.pop(peer, None)
 
     def knocks(self, peer: Peer, does: bool, siblings: Iterable[Peer] = ()) -> None:
         """Record whether `peer` asks to join. Only non-members and restarted members can."""
@@ -102,8 +122,9 @@ class PeerView:
 
     def admissible(self) -> frozenset[Peer]:
         """The guests whose whole host has asked to join, or has joined."""
-        ready = self.guests | self.there()
-        return frozenset(guest for guest in self.guests if self.siblings[guest] <= ready)
+        guests = self.guests - self.excluded
+        ready = guests | self.there()
+        return frozenset(guest for guest in guests if self.siblings[guest] <= ready)
 
     def unknown_to(self, peer: Peer) -> set[Peer]:
         """Peers whose addresses `peer` may lack: all newcomers and, if `peer` is a newcomer, all members."""
@@ -116,6 +137,7 @@ class PeerView:
         self.guests.discard(peer)
         self.siblings.pop(peer, None)
         self.elsewhere.pop(peer, None)
+        self.shut_out.pop(peer, None)
 
     def adopt(self, members: Members) -> None:
         """Make `members` the newest membership."""
@@ -124,6 +146,7 @@ class PeerView:
         self.members = members
         self.guests -= set(members.peers)
         self.restarted = set()
+        self.excluded = set()
         self.leavers &= {*members.peers}
         self.elsewhere = {p: other for p, other in self.elsewhere.items() if p not in members.peers}
 
@@ -159,9 +182,9 @@ class NoteChannel:
         self._last_received.pop(peer, None)
         self._last_sent.pop(peer, None)
 
-    def again(self, *peers: Peer) -> None:
-        """Let the next message to these peers (by default all) through even if it is a duplicate."""
-        for peer in peers or [*self._last_sent]:
+    def again(self, peers: Iterable[Peer]) -> None:
+        """Let the next message to these peers through even if it is a duplicate."""
+        for peer in peers:
             self._last_sent.pop(peer, None)
 
     def send(self, to: Peer, note: Mapping[str, Any]) -> None:

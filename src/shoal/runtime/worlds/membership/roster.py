@@ -11,6 +11,8 @@ starts at the largest answer. If the coordinator fails, the next member starts a
 * **Partition**: each side treats the other as failed and continues. When they reconnect, they see that their
   memberships differ, and the peers of the smaller side join the larger one as newcomers. If they are several steps
   ahead, that is treated as a failure, so that they need not wait for the others to catch up.
+* **Cut path**: two members that answer a ballot cannot reach each other. The coordinator treats one of them as failed.
+  That one is *shut out*: it sees the others' membership, but joins it only once it reaches all of them.
 * **Stalled link**: a ballot would wait for that link, so one member decides on an epoch that *bypasses* the peers
   behind it. No ballot can be decided meanwhile, since it would need that member's answer, and `BypassVotes` keep any
   other member from doing the same.
@@ -124,6 +126,12 @@ class Roster:
     def members(self) -> Members | None:
         """The newest membership known to include this peer; None before it has joined."""
         return self._view.members
+
+    @property
+    def shut_out(self) -> dict[Peer, tuple[Peer, ...]]:
+        """As `World.shut_out`."""
+        unreached = self._view.unreached()
+        return {self._me: unreached} if unreached else dict(self._view.shut_out)
 
     @property
     def interrupted(self) -> tuple[Peer, str] | None:
@@ -284,11 +292,12 @@ class Roster:
             self._progress.tear(peer, "was relaunched")
         elif reported is not None:
             self._view.restarted.discard(peer)
+        self._view.record_unreached(peer, note["unreached"])
         self._view.knocks(peer, bool(note["knocks"]), note["with"])
         if not self._view.is_member(peer):
             self._notify(peer)  # its view of this membership may be outdated, so that it asks the wrong coordinator
         if (proposal := note["ask"]) is not None and not self._view.precedes_bypass(reported):
-            self._notes.again(peer)  # a repeated request means that the answer was missed
+            self._notes.again([peer])  # a repeated request means that the answer was missed
             self._voting.proposals[peer] = Proposal(proposal["number"], tuple(proposal["peers"]), proposal["broken"])
         else:
             self._voting.proposals.pop(peer, None)
@@ -374,6 +383,7 @@ class Roster:
             or self._voting.ballot is not None
             or self._voting.promised is not None
             or self._view.elsewhere
+            or self._view.shut_out
         )
 
     def _remind(self) -> None:
@@ -392,8 +402,9 @@ class Roster:
         self._consider()
 
     def _repeat(self) -> None:
-        self._notes.again()
-        recipients = set(self._view.elsewhere)
+        if not self._view.unreached():  # a missing connection may last, and its end is an event
+            self._notes.again(self.here - self._view.shut_out.keys())
+        recipients = {*self._view.elsewhere, *self._view.shut_out}
         if self._voting.ballot is not None:
             recipients |= self._voting.ballot.voters
         for peer in sorted(recipients - {self._me}):
@@ -426,6 +437,7 @@ class Roster:
         note = {
             "members": None if members is None else listed(members),
             "absent": [] if members is None else sorted({*members.peers} - self._view.there()),
+            "unreached": list(self._view.unreached()),
             "knocks": knocks,
             "with": self._siblings if knocks else [],
             "answered": self._view.answered if members is None else -1,

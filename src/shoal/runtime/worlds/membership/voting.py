@@ -15,6 +15,8 @@ GATHER_S = 0.05
 GUEST_S = 1.0
 LONGEST_GUEST_S = 8.0
 """Time limit for a newcomer's answer. It doubles each time that it is missed, since the link may be that slow."""
+CUT_S = 2.0
+"""How long a ballot waits for two members to connect again, as they mostly do through a third."""
 MOST_STEPS_BEHIND = 1
 """Members that are further behind a newcomer, after a partition, abort their step and skip to the newcomer's."""
 
@@ -167,8 +169,10 @@ class Voting:
         ballot = self.ballot
         if ballot is None or ballot.number != number or self._view.members is None or peer not in ballot.voters:
             return
-        if missing:
-            self._part(peer, missing)
+        was_complete = len(ballot.steps) == len(ballot.voters)
+        ballot.missing[peer] = ballot.voters.intersection(missing)
+        if guests := ballot.guests.intersection(ballot.fewest_to_exclude()):
+            self._defer(guests)
             return
         before = ballot.asks(self._me)
         ballot.steps[peer] = step
@@ -178,6 +182,10 @@ class Voting:
             for other in sorted(ballot.voters - {self._me}):
                 self._notify(other)
         if len(ballot.steps) < len(ballot.voters):
+            return
+        if ballot.cuts:  # both ends have answered, so neither has failed
+            if not was_complete:
+                self._loop.call_later(CUT_S, self._exclude_members, ballot)
             return
         since = max(ballot.steps.values())
         if not ballot.broken and since > ballot.members_step + MOST_STEPS_BEHIND:
@@ -195,13 +203,23 @@ class Voting:
         for other in sorted(recipients - {self._me}):
             self._notify(other)
 
-    def _part(self, peer: Peer, missing: Iterable[Peer]) -> None:
-        """`peer` cannot reach `missing`: exclude one peer of each such pair, preferably a newcomer."""
-        for other in missing:
-            out = next((p for p in (peer, other) if p in self._view.guests), max(peer, other))
-            if out in self._view.guests:
-                self._view.guests.discard(out)  # it will ask again
-            elif out != self._me:
-                self._progress.tear(out, f"does not reach {min(peer, other)!r}")
-                self._view.elsewhere[out] = Members(0, (out,))
+    def _defer(self, guests: frozenset[Peer]) -> None:
+        """Withdraw the ballot, and leave out these newcomers for a while, which are not connected to all others."""
+        view = self._view
+        view.excluded |= guests
+        self._loop.call_later(self._guest_s, self._reconsider, view, guests)
+        self._guest_s = min(LONGEST_GUEST_S, 2 * self._guest_s)
         self.put(None)
+
+    def _reconsider(self, view: PeerView, guests: frozenset[Peer]) -> None:
+        view.excluded -= {guest for guest in guests if not view.is_member(guest) or guest in view.restarted}
+        self._consider()
+
+    def _exclude_members(self, ballot: Ballot) -> None:
+        """Treat one member of each pair that is still not connected as failed."""
+        if self.ballot is ballot and not self._over:
+            for peer in ballot.fewest_to_exclude():
+                self._view.excluded.add(peer)
+                self._progress.tear(peer, "does not reach all members")
+            self.put(None)
+            self._consider()
