@@ -80,6 +80,19 @@ def test_a_weak_host_gives_up_its_step_when_it_finds_the_others_again(tmp_path: 
     assert played.finishers[schedule.host].ended < partition.until + 0.5 * schedule.host_step_s
 
 
+@pytest.mark.parametrize("is_admitted", [False, True])
+def test_ctrl_c_ends_a_newcomers_wait_for_a_weak_host_at_once(tmp_path: Path, is_admitted: bool) -> None:
+    """After a failure, the host's long pass holds up the ballot. Otherwise it holds up the first meeting."""
+    schedule = replace(draw(51009), steps=16)
+    if is_admitted:
+        schedule = replace(schedule, events=()).with_events(*(Event(10.0, "join", (peer,)) for peer in "bcde"))
+        schedule = schedule.with_events(Event(12.0, "ctrl-c", ("e",)))
+    (stop,) = schedule.of("e", "ctrl-c")
+    played = play(schedule, tmp_path)
+    assert checks.problems(played) == []
+    assert next(launch.ended for launch in played.launches if launch.member == "e") < stop.at + 2.0
+
+
 def test_a_pool_saves_checkpoints_although_its_members_change_at_every_step(tmp_path: Path) -> None:
     schedule = draw(7582)
     lapses, sleep = schedule.events

@@ -139,6 +139,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         self._learn_from(reports)
         decider = layout.rules.decider(reports)
         decision = await meeting.decision(reports, self._previous, decider)
+        self._departure.record_role()
         if world.me in decision.leaving:
             self._departure.dismiss()
         if decision.ended_by:
@@ -412,6 +413,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             while True:
                 await self._world.sleep(POLL_S)
                 self._cuts.poll()
+                self._departure.end_wait_if_asked()
 
         watching = self._world.spawn(watch(), "agreement")
         try:

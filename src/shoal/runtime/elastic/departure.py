@@ -15,6 +15,8 @@ from shoal.runtime.elastic.layout import MemberContext
 
 GRACE_SHARE = 1 / 3
 """The share of ``run.stop_grace`` for which a member that is stopped waits for the others to let it go."""
+NEWCOMER_GRACE_S = 1.0
+"""The same time for a member that has not been given a role yet, and so has nothing that the others need."""
 
 
 class Departure:
@@ -28,12 +30,17 @@ class Departure:
         self._is_leaving = False
         """Whether this member has asked for an epoch in which it hands its state over, or was told to leave."""
         self._has_departed = False
+        self._has_role = False
 
     def wishes_to_leave(self) -> bool:
         """Whether this member's report should say that it is leaving."""
         if self._is_sharded and self._should_stop():
             self._is_leaving = True
         return self._is_leaving
+
+    def record_role(self) -> None:
+        """Record that a decision has given this member a role."""
+        self._has_role = True
 
     def dismiss(self) -> None:
         """Record that the epoch's decision tells this member to leave."""
@@ -59,11 +66,20 @@ class Departure:
             self._has_departed = True
             self._world.depart()
 
+    @property
+    def _may_leave_unannounced(self) -> bool:
+        return self._member.run_options.local_workers is not None and not (self._is_sharded and self._has_role)
+
+    def end_wait_if_asked(self) -> None:
+        """Called while this member waits to be admitted, or for the members to agree after a failure. That takes as
+        long as the slowest one's computation."""
+        if self._should_stop() and self._may_leave_unannounced:
+            self._depart()
+
     @contextmanager
     def watching(self) -> Generator[None]:
-        """A context for each attempt, which is aborted if a stopped replica cannot leave in time."""
-        leaves_in_time = self._member.run_options.local_workers is not None and not self._is_sharded
-        task = self._world.spawn(self._leave_in_time(), "leaving") if leaves_in_time else None
+        """A context for each attempt, which is aborted if a stopped member cannot leave in time."""
+        task = self._world.spawn(self._leave_in_time(), "leaving") if self._may_leave_unannounced else None
         try:
             yield
         finally:
@@ -71,12 +87,15 @@ class Departure:
                 task.cancel()
 
     async def _leave_in_time(self) -> None:
-        """Abort the attempt if this member was asked to stop but is kept from leaving, by a member that stalls or is
-        receiving the model."""
+        """Abort the attempt if this member was asked to stop but is kept from leaving, by a member that stalls, is in
+        a long step or is receiving the model."""
         world = self._world
         while not self._should_stop():
             await world.sleep(POLL_S)
-        await world.sleep(GRACE_SHARE * self._member.job.run.stop_grace)
-        if len(world.peers) > 1 and world.me in world.peers:
+        grace_s = GRACE_SHARE * self._member.job.run.stop_grace
+        await world.sleep(min(grace_s, NEWCOMER_GRACE_S))
+        if self._has_role:
+            await world.sleep(grace_s - NEWCOMER_GRACE_S)
+        if len(world.peers) > 1 and world.me in world.peers and self._may_leave_unannounced:
             self._depart()
             raise PeerLost(world.me, self._member.history.done, "was stopped")

@@ -167,7 +167,7 @@ class Roster:
                 or self._progress.torn
                 or (self._voting.promised is not None and t >= self._progress.begun)
             ):
-                if self._view.departs and (self.members is None or self._progress.torn):
+                if self._view.departs and (self.members is None or self._progress.torn or self.interrupted):
                     return Members(0, tuple(sorted(self.here - {self._me})))  # nothing to hand over: just leave
                 await self._changed.heard()
         finally:
