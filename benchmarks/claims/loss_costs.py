@@ -72,6 +72,7 @@ class Case:
         momentum: of the outer step; by default the group rule's.
         stride: the job's steps that the members take at once.
         codec: of the summed gradients, or of the activations if there are `cuts`.
+        gradients: the codec of the gradients at those; by default the one that Shoal pairs with `codec`.
     """
 
     __pydantic_config__ = {"extra": "forbid"}  # noqa: RUF012
@@ -84,6 +85,7 @@ class Case:
     codec: str = "none"
     late: bool = False
     cuts: int = 0
+    gradients: str = ""
 
     @property
     def options(self) -> dict[str, object]:
@@ -101,7 +103,8 @@ class Case:
         if not self.cuts:
             return replace(row, workers=self.members, mixing=fields_text({"name": "adaptive", **self.options}))
         name, bits = self.codec.split("/")
-        table = {"name": name, "bits": int(bits), "gradients": GRADIENT_CODECS.get(self.codec, self.codec)}
+        gradients = self.gradients or GRADIENT_CODECS.get(self.codec, self.codec)
+        table = {"name": name, "bits": int(bits), "gradients": gradients}
         devices = [f"a-{number}" for number in range(len(CUTS) + 1)]
         plan = {"name": "manual", "devices": devices, "cuts": [miniature.layer_prefix + cut for cut in CUTS]}
         stages = replace(row, workers=len(devices))
