@@ -50,6 +50,8 @@ def forms() -> dict[str, list[str]]:
     with mock.patch.object(world, "Transfer", wraps=world.Transfer) as transfers:
         for overrides in REPLICAS.values():
             _train(overrides, is_pool=False)
+        with mock.patch("shoal.mixing.prices.steps_per_exact_step", return_value=1.0):
+            _train(REPLICAS["deltas"], is_pool=False)  # at its price, so short a run has one worker and spares
         _train(EXACT, is_pool=False, cluster=NARROW)
         _train(POOL, is_pool=True, index=Index.synthetic(blocks=2, shards=2, windows=40, sequence=4))
     for call in transfers.call_args_list:
