@@ -27,7 +27,7 @@ RECORDS = {
     "best model's offer": "runtime.elastic.best_model:_BestOffer",
     "holder's offer": "runtime.elastic.transfers:_Offer",
     "request for parts": "runtime.elastic.transfers:_Request",
-    "request for shards": "runtime.elastic.shards.exchange:_Shards",
+    "request for shards": "runtime.elastic.shards.exchange:_ShardList",
     "member's stock": "runtime.elastic.reports:Stock",
     "index of shards": "data.shards.index:Index",
     "pool's shards": "runtime.elastic.stages.messages:StageState",

@@ -1,4 +1,4 @@
-"""Which member of an elastic run fetches which block of the corpus, and from whom.
+"""Decides which member of an elastic run fetches which block of the corpus, and from whom.
 
 A worker fetches its next blocks first. In the background, the *friends*, who are all members but the host, keep the
 rest of what the run needs. Each block has three *keepers* among them: the friend that will train on it, if any, and
@@ -60,25 +60,26 @@ class Distribution:
 
     def needed(self, step: int) -> list[int]:
         """The blocks that the run needs from `step` on, in the order of their next use."""
-        return [*dict.fromkeys(use.block for use in self._from(step))]
+        return [*dict.fromkeys(use.block for use in self._uses_from(step))]
 
     def upcoming(self, peer: Peer, step: int) -> list[int]:
         """The next blocks that `peer` trains on: at least those that it mixes now, and those that it mixes next."""
         if peer not in self._workers:
             return []
         blocks: dict[int, None] = {}
-        own = (use for use in self._from(step) if use.worker in (peer, None))
+        own = (use for use in self._uses_from(step) if use.worker in (peer, None))
         for count, (_, mix) in enumerate(groupby(own, key=lambda use: (use.first, use.last))):
             if count >= 2 and len(blocks) >= BLOCKS_AHEAD:
                 break
             blocks |= dict.fromkeys(use.block for use in mix)
         return [*blocks]
 
-    def _from(self, step: int) -> Iterator[Use]:
+    def _uses_from(self, step: int) -> Iterator[Use]:
         return (use for use in self._uses if use.last >= step)
 
     def sources(self, block: int) -> list[Peer]:
-        """The members that can supply `block`: only friends, if any can, and of these those that have it ready."""
+        """The preferred suppliers of `block`: friends before the host, and among either, those that have it before
+        those that would have to make it."""
         origins = {peer for peer, stock in self._stocks.items() if stock.is_origin}
         holders = self._holders[block]
         return sorted(holders - self._hosts or origins - self._hosts or holders or origins)
@@ -107,14 +108,14 @@ class Distribution:
         if peer not in willing or self._has_second_origin:
             return []
         users = {block: newcomer for newcomer, block in self.first_blocks.items() if newcomer in self.friends}
-        for use in self._from(step):
+        for use in self._uses_from(step):
             if use.worker is not None and use.worker in willing:
                 users.setdefault(use.block, use.worker)
         by_copies: list[list[int]] = [[] for _ in range(COPIES)]
-        room = max(1, math.ceil(step * self._blocks_per_step))
+        single_copies_left = max(1, math.ceil(step * self._blocks_per_step))
         for block in self.needed(step):
             machines = {self._machines[holder] for holder in self._holders[block] - self._hosts}
-            room -= len(machines) == 1
+            single_copies_left -= len(machines) == 1
             if len(machines) >= COPIES or self._machines[peer] in machines:
                 continue
             start = block % len(willing)
@@ -122,7 +123,7 @@ class Distribution:
             if peer == next(keeper for keeper in ranking if self._machines[keeper] not in machines):
                 by_copies[len(machines)].append(block)
         first, second, third = by_copies
-        of_friends = {use.block for use in self._from(step) if use.worker not in self._hosts}
+        of_friends = {use.block for use in self._uses_from(step) if use.worker not in self._hosts}
         of_hosts = [block for block in reversed(first) if block not in of_friends]
         first = [block for block in first if block in of_friends] + of_hosts
-        return second + first[: max(0, room)] + third
+        return second + first[: max(0, single_copies_left)] + third

@@ -35,17 +35,18 @@ STOCK = "shards-stock"
 SILENCE_S = 30.0
 """A transfer is given up if the other end sends nothing for this long."""
 MAKING_S = 10.0
-"""For so long, an origin holds a request back while it makes the shards."""
+"""The longest time for which an origin holds a request back while it makes the shards."""
 POLL_S = 0.1
 MOST_SHARDS = 256
-"""Of one request."""
+"""The most shards in one request."""
 SIZE_MARGIN = 16
 """A shard may be this many times as large as its estimate, plus `MAX_PART_BYTES`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Shards:
-    """Those that a member wants, or will send. With `is_urgent`, it will train on them next."""
+class _ShardList:
+    """The shards that a member requests, or that a holder grants. With `is_urgent`, the member will train on them
+    next."""
 
     numbers: tuple[NonNegativeInt, ...] = ()
     is_urgent: bool = False
@@ -107,8 +108,9 @@ class _ShardDownload(Download):
         super().begin(items)
 
 
-class Exchange:
-    """One member's end of these messages. Its tasks belong to one membership epoch, but a download keeps its parts.
+class ShardExchange:
+    """Requests, serves and announces one member's shards. Its tasks belong to one membership epoch, but a download
+    keeps its parts.
 
     Args:
         has_failed: whether a shard could not be made.
@@ -133,7 +135,7 @@ class Exchange:
         self._background_rate = background_rate
         for kind in (WANT, GRANT, STOCK):
             world.discard(kind, before_step=self._since)
-        self._listen(WANT, _Shards, self._on_request)
+        self._listen(WANT, _ShardList, self._on_request)
         self._listen(STOCK, Stock, lambda message, stock: on_stock(message.source, stock))
 
     def stop(self) -> None:
@@ -191,10 +193,10 @@ class Exchange:
         granted: list[int] = []
 
         async def receive() -> None:
-            request = _Shards(numbers=tuple(shards[:MOST_SHARDS]), is_urgent=is_urgent)
+            request = _ShardList(numbers=tuple(shards[:MOST_SHARDS]), is_urgent=is_urgent)
             await world.send(holder, Tag(WANT, self._since, part), pack_object(world, as_object(request)))
             answer = await isolated.recv(Tag(GRANT, self._since, part), source=holder)
-            granted.extend(validated(holder, answer.tag, _Shards, unpack_object(world, answer)).numbers)
+            granted.extend(validated(holder, answer.tag, _ShardList, unpack_object(world, answer)).numbers)
             if not {*granted} <= {*request.numbers}:
                 raise BadMessage(holder, self._since, f"{GRANT}: not the requested shards")
             if granted:
@@ -232,7 +234,7 @@ class Exchange:
 
     # -------------------------------------------------------------------------------------------------------- serving
 
-    def _on_request(self, message: Message, request: _Shards) -> None:
+    def _on_request(self, message: Message, request: _ShardList) -> None:
         peer = message.source
         if len(request.numbers) > MOST_SHARDS or max(request.numbers, default=0) >= len(self._cache.index.shards):
             raise BadMessage(peer, self._since, f"{WANT}: no such shards")
@@ -241,15 +243,15 @@ class Exchange:
         is_busy = any(not task.done() for task in self._serving.values())
         isolated = _Isolated(self._world)
 
-        async def answer(request: _Shards) -> None:
+        async def answer(request: _ShardList) -> None:
             await isolated.complete(self._serve(isolated, message, request))
 
         if is_busy and not request.is_urgent:
-            self._spawn(partial(answer, _Shards()))
+            self._spawn(partial(answer, _ShardList()))
         else:
             self._serving[peer] = self._spawn(partial(answer, request))
 
-    async def _serve(self, world: World, message: Message, request: _Shards) -> None:
+    async def _serve(self, world: World, message: Message, request: _ShardList) -> None:
         part = message.tag.part
         shards = await self._ready(request.numbers)
         try:
@@ -257,14 +259,14 @@ class Exchange:
         except OSError:  # the cache has been cleared
             shards = []
             content = Content.sized(SHARDS, [])
-        answer = pack_object(world, as_object(_Shards(numbers=tuple(shards))))
+        answer = pack_object(world, as_object(_ShardList(numbers=tuple(shards))))
         await world.send(message.source, Tag(GRANT, self._since, part), answer)
         if shards:
             rate = math.inf if request.is_urgent else self._background_rate
             await transfers.serve(world, content, message.source, tag=Tag(SHARDS, self._since, part), rate=lambda: rate)
 
     async def _ready(self, shards: Sequence[int]) -> list[int]:
-        """Those of `shards` that are here, once an origin has had some time to make them."""
+        """The `shards` that are in the cache, once an origin has had some time to make them."""
         cache = self._cache
         deadline = self._world.now() + MAKING_S
         if cache.is_origin and (missing := [shard for shard in shards if not cache.has(shard)]):

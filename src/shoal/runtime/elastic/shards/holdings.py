@@ -32,12 +32,13 @@ class Holdings:
         self._note = note
         self._keeps = keeps
         self.blocks: set[int] = set()
-        """Those that are complete."""
+        """The blocks of which all shards are in the cache."""
         self._making: list[int] = []
         self._failed_shard: int | None = None
-        """The last that this origin could not make. Until it makes one, it gets its blocks like any other member."""
+        """The last shard that this origin could not make. Until it makes one, it gets its blocks like any other
+        member."""
         self._trial: int | None = None
-        """The shard with which it has tried again."""
+        """The shard that this origin has tried to make since that failure."""
         self._retry_at = math.inf
         self._has_reported_disk = False
 
@@ -50,7 +51,7 @@ class Holdings:
         return Stock(blocks=blocks, is_origin=self.is_origin, keeps=self._keeps, waited_at=waited_at)
 
     async def scan(self) -> None:
-        """Look at the disk, which other workers of this machine may have changed."""
+        """Update `blocks` from the disk, which other workers of this machine may have changed."""
         numbers = range(len(self._index.blocks))
         self.blocks = await self._on_disk(lambda: {block for block in numbers if self._is_complete(block)})
 
@@ -70,7 +71,7 @@ class Holdings:
         return [shard for shard in self._index.blocks[block].shards if not self._cache.has(shard)]
 
     def progress(self, blocks: Sequence[int]) -> tuple[int, int]:
-        """The bytes of `blocks` that are here, and all of them."""
+        """The bytes of `blocks` that are in the cache, and their total bytes."""
         shards = [shard for block in blocks for shard in self._index.blocks[block].shards]
         return self._bytes([*filter(self._cache.has, shards)]), self._bytes(shards)
 
@@ -80,7 +81,7 @@ class Holdings:
     # --------------------------------------------------------------------------------------------------- at an origin
 
     def make(self, blocks: Sequence[int]) -> None:
-        """Have these made next, in the background."""
+        """Ask the cache to make the missing shards of `blocks` next, in the background."""
         if not {*blocks} <= {*self._making}:
             self._making = [*blocks]
             self._cache.prepare([shard for block in blocks for shard in self._missing(block)])

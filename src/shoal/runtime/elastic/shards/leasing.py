@@ -1,4 +1,4 @@
-"""What the members' shards allow in a membership epoch, as pure functions of their reports."""
+"""Leases blocks to workers and finds missing ones, as pure functions of the members' reports."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from shoal.runtime.elastic.reports import Reports, Stock
 from shoal.utils.text import names, size
 
 BLOCKS_AHEAD = 3
-"""A worker fetches so many of its next blocks at once, including those that it trains on; more if it mixes them."""
+"""The number of its next blocks that a worker fetches at once, including those that it trains on; more if it mixes
+them."""
 
 
 def stocks_of(reports: Reports[Any]) -> dict[Peer, Stock]:

@@ -1,4 +1,4 @@
-"""Keeps one member of an elastic run supplied with the shards of the corpus, and tells its user how that stands.
+"""Keeps one member of an elastic run supplied with the shards of the corpus, and shows its user the progress.
 
 A worker waits for a block that is late, but not for long: it then ends the membership epoch, and the others go on
 without it until the block has arrived. It does so at once if no member has the block.
@@ -19,7 +19,7 @@ from shoal.runtime.elastic.decision import Decision, Role
 from shoal.runtime.elastic.monitor import Monitor
 from shoal.runtime.elastic.reports import Reports, Stock
 from shoal.runtime.elastic.shards.distribution import Distribution
-from shoal.runtime.elastic.shards.exchange import POLL_S, SHARDS, Exchange
+from shoal.runtime.elastic.shards.exchange import POLL_S, SHARDS, ShardExchange
 from shoal.runtime.elastic.shards.holdings import Holdings
 from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.report_fields import WaitingFields
@@ -35,14 +35,14 @@ RETRY_S = 2.0
 """The pause before a member that has sent nothing is asked again."""
 FULL_RETRY_S = 30.0
 REQUEST_BYTES = 4e6
-"""About the most that is asked for at once, so that an urgent block does not wait long for one in the background."""
+"""The approximate size of a request, so that an urgent block does not wait long for one in the background."""
 BACKGROUND_SHARE = 0.25
 """The share of its uplink with which a member that synchronises with others sends blocks that are not urgent."""
 INDEPENDENT = "the other members now have all of the corpus that they need to finish the run without this machine"
 
 
 class Supply:
-    """One member's shards, over all epochs."""
+    """Fetches and serves one member's shards, over all epochs."""
 
     def __init__(self, world: World, job: Job, run_options: RunOptions, cache: ShardCache, monitor: Monitor) -> None:
         self._world = world
@@ -51,9 +51,9 @@ class Supply:
         self._monitor = monitor
         self.order = BlockOrder(cache.index, job.run.seed, job.batch.size, job.run.steps)
         self._holdings = Holdings(world, cache, self._note, keeps=job.run.prefetch and not run_options.is_host)
-        self._exchange = Exchange(world, cache, self._holdings.has_failed)
+        self._exchange = ShardExchange(world, cache, self._holdings.has_failed)
         self._distribution: Distribution | None = None
-        """That of the present epoch, or of the last."""
+        """The distribution of the current epoch, or of the last one."""
         self._drawn: Callable[[], Drawn] | None = None
         self._task: Task[None] | None = None
         self._step = 0
@@ -62,13 +62,13 @@ class Supply:
         self._is_outdated = True
         """Whether something has changed since the blocks to fetch were last chosen."""
         self._is_settled = False
-        """Whether it has what it needs to begin, so that further blocks delay nothing."""
+        """Whether this member has the blocks to begin with, so that fetching further ones delays nothing."""
         self._required: Sequence[int] = ()
-        """The blocks of its next step."""
+        """The blocks of this member's next step."""
         self._awaited: Sequence[int] = ()
-        """The blocks without which it gets no samples. It asks for a new epoch once it has them."""
+        """The blocks without which this member gets no samples. It asks for a new epoch once it has them."""
         self._waited_at: int | None = None
-        """As in `Stock`."""
+        """The step for whose blocks this member has given up waiting; see `Stock.waited_at`."""
         self._retry_at: dict[Peer, float] = {}
         self._distrusted: set[tuple[Peer, int]] = set()
         """The members that have sent a damaged copy of a block."""
@@ -129,7 +129,7 @@ class Supply:
     # ------------------------------------------------------------------------------------------------- while training
 
     def advance(self, step: int) -> None:
-        """The workers have done `step` steps."""
+        """Record that the workers have done `step` steps."""
         if step > self._step:
             self._step = step
             self._is_outdated = True
@@ -221,7 +221,7 @@ class Supply:
         return (peer, block) not in self._distrusted
 
     async def _fetch(self, distribution: Distribution, block: int, is_urgent: bool, source: Peer) -> None:
-        """One request for shards of `block`."""
+        """Request the next missing shards of `block` from `source`, and store them."""
         world = self._world
         holdings = self._holdings
         shards = holdings.next_shards(block, REQUEST_BYTES)
