@@ -12,6 +12,7 @@ from shoal.core.world import Payload
 from shoal.errors import BadMessage, Late
 from shoal.mixing import adaptive
 from shoal.mixing._delta_owners import chunks_of, piece_of
+from shoal.mixing._flattening import flattened
 from shoal.mixing.group_rule import lr_factor
 from shoal.simulation.virtual.faults import Leave
 
@@ -31,11 +32,15 @@ def several_blocks(monkeypatch):
     monkeypatch.setattr(harness, "D", len(USED))
 
 
-def with_samples(samples, machines):
+def with_samples(samples, machines, flattens=False):
+    """The parameter a is a hidden matrix."""
+
     def make(context):
         peers = context.world.peers
         own = samples[peers.index(context.world.me)]
-        return adaptive.strategy(replace(context, batch=own, machines=dict(zip(peers, machines, strict=True))))
+        context.blocks[-1].matrices = [(0, *SHAPES["a"])]
+        machine_of = dict(zip(peers, machines, strict=True))
+        return adaptive.strategy(replace(context, batch=own, machines=machine_of, flattens=flattens))
 
     return make
 
@@ -45,12 +50,19 @@ def signs_of(values):
     return np.concatenate([np.where(each >= 0, 1, -1) * np.abs(each).mean(-1, keepdims=True) for each in blocks], -1)
 
 
-def expected_parameters(problem, samples, machines, options, steps):
-    """Every worker's parameters after each step of SGD. They do not depend on who owns which chunk."""
+def whole_rows(cut):
+    """The indices, within the elements `cut`, of the rows of the parameter a that lie in them."""
+    rows = STARTS[0] + np.arange(PADDED[0]).reshape(SHAPES["a"])
+    return rows[(rows[:, 0] >= cut.start) & (rows[:, -1] < cut.stop)] - cut.start
+
+
+def expected_parameters(problem, samples, machines, options, steps, flattens=False):
+    """Every worker's parameters after each step of SGD. If it `flattens`, one owner must have all chunks."""
     x = np.zeros((problem.n, NUMEL))
     x[:, USED] = problem.starts()
     agreed = x[0].copy()
-    velocity, residual = np.zeros((2, NUMEL))
+    velocity, residual, estimate = np.zeros((3, NUMEL))
+    lead = options.momentum if flattens else 0.0
     weights = np.array(samples) / sum(samples)
     has_owners = options.hops == 2 and (len(set(machines)) > 2 or options.momentum)
     edges = [BLOCK * (-(-NUMEL // BLOCK) * k // options.period) for k in range(options.period + 1)]
@@ -63,18 +75,24 @@ def expected_parameters(problem, samples, machines, options, steps):
             cut, sent = in_flight.pop(0)
             update = weights @ sent[:, cut]
             if has_owners:
+                tile = whole_rows(cut) if flattens else []
+                if len(tile):
+                    update[tile] = flattened(torch.from_numpy(update[tile])[None])[0].numpy()
                 velocity[cut] = options.momentum * velocity[cut] + update
                 wanted = update + options.momentum * velocity[cut] + residual[cut]
                 update = signs_of(wanted)
                 residual[cut] = wanted - update
+                residual[cut][tile] = 0.0
             agreed[cut] += update
-            x[:, cut] += update - sent[:, cut]
+            x[:, cut] += update - sent[:, cut] - lead * estimate[cut]
+            estimate[cut] = (update + options.momentum * estimate[cut]) / (1 + options.momentum)
+            x[:, cut] += lead * estimate[cut]
         cut = slice(*edges[t % options.period :][:2])
         for machine in set(machines):
             devices = np.array(machines) == machine
             x[devices, cut] = np.average(x[devices, cut], axis=0, weights=weights[devices])
         signs = np.zeros_like(x)
-        signs[:, cut] = signs_of((x - agreed - sum(sent for _, sent in in_flight))[:, cut])
+        signs[:, cut] = signs_of((x - agreed - lead * estimate - sum(sent for _, sent in in_flight))[:, cut])
         in_flight.append((cut, signs))
         history.append(x[:, USED].copy())
     return history
@@ -112,6 +130,32 @@ def test_streamed_deltas_follow_their_update_rule(samples, machines, options):
     assert all(torch.equal(first, other) for other in others)
 
 
+@pytest.mark.parametrize("period", [1, 4])
+def test_the_owner_flattens_the_mean_and_members_train_ahead(period):
+    samples = (2, 1, 3, 2)
+    machines = (0, 1, 2, 2)
+    problem = Problem(len(samples), equal_start=True)
+    options = adaptive.Options(period=period, momentum=0.6, owners={"p0001": 1})
+    mixing = with_samples(samples, machines, flattens=True)
+    trained = train(problem, Setting(mixing=mixing, options=options, steps=13, buckets=3, cluster=FAST))
+    expected = expected_parameters(problem, samples, machines, options, 13, flattens=True)
+    np.testing.assert_allclose(trained.xs[1:], expected, rtol=0, atol=1e-9)
+    assert not np.allclose(expected, expected_parameters(problem, samples, machines, options, 13))
+
+
+@pytest.mark.parametrize("faults", [(), (Leave("p0002", step=5),)], ids=["steady", "an owner leaves"])
+def test_owners_that_share_a_matrix_keep_the_agreed_weights_equal(faults):
+    def mixing(context):
+        count = len(context.world.peers)
+        return with_samples([1] * count, range(count), flattens=True)(context)
+
+    options = adaptive.Options(period=1, momentum=0.6)
+    setting = Setting(mixing=mixing, options=options, steps=9, buckets=3, cluster=FAST, simulation={"faults": faults})
+    first, *others = state_of(train(Problem(4, equal_start=True), setting), "agreed")
+    assert first.isfinite().all()
+    assert all(torch.equal(first, other) for other in others)
+
+
 def test_the_momentum_pauses_while_a_set_back_is_repaired():
     def repairing(context):
         mixing = adaptive.strategy(context)
@@ -135,19 +179,25 @@ def test_rounds_may_carry_nothing():
     assert (first.numpy() != problem.start(0)).all()
 
 
-def test_the_momentum_of_an_owner_that_leaves_is_kept_by_the_others():
+@pytest.mark.parametrize("flattens", [False, True], ids=["plain", "flattened"])
+def test_the_momentum_of_an_owner_that_leaves_is_kept_by_the_others(flattens):
     class Slope(Problem):
         def gradient(self, t, i, x):
             return self.terms(0, 0)[1] + self.terms(t, i)[1]
 
-    def velocity(*faults):
-        options = adaptive.Options(period=1, momentum=0.6, owners={"p0003": 1})
-        setting = Setting(mixing=adaptive.strategy, options=options, steps=11, cluster=FAST)
-        trained = train(Slope(4, equal_start=True), replace(setting, simulation={"faults": faults}))
-        return state_of(trained, "velocity")[-1]
+    def mixing(context):
+        made[context.world.me] = adaptive.strategy(replace(context, flattens=flattens))
+        return made[context.world.me]
 
-    exact = velocity()
-    followed = velocity(Leave("p0003", step=10))
+    def velocity(owner, *faults):
+        options = adaptive.Options(period=1, momentum=0.6, owners={"p0003": 1})
+        setting = Setting(mixing=mixing, options=options, steps=11, cluster=FAST)
+        train(Slope(4, equal_start=True), replace(setting, simulation={"faults": faults}))
+        return torch.cat([*made[owner]._outer_step._velocities.values()])
+
+    made = {}
+    followed = velocity("p0000", Leave("p0003", step=10))
+    exact = velocity("p0003")[: len(followed)]
     assert torch.cosine_similarity(followed, exact, dim=0) > 0.8
     assert 0.75 < followed.norm() / exact.norm() < 1.33
 

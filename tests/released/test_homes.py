@@ -26,6 +26,7 @@ from shoal.core.state import checkpoint
 from shoal.data.hub_datasets import copies
 from shoal.data.hub_datasets import names as dataset_names
 from shoal.data.tasks.image_folders import find_images
+from shoal.job.stored import load_stored
 from shoal.launcher import relay_consent
 from shoal.launcher.spec import Elastic
 from shoal.runtime.worker import RunFolder
@@ -160,6 +161,7 @@ def test_three_members_resume_streaming_deltas(name: str, members: Homes) -> Non
     assert min(summary["step"] for summary in summaries) > stored_step
     for settings_before, folder in zip(before, folders, strict=True):
         assert_settings_kept(settings_before, folder)
+        assert load_stored(folder / "job.toml").optimizer.outer_step == "plain"
     together = [choice for choice in choices(folders[0])[choices_before:] if len(choice["shares"]) == 3]
     assert any(choice["mixing"].get("period") == 2 for choice in together)
 

@@ -362,5 +362,6 @@ def test_lists_of_tensors_are_written_with_one_operator() -> None:
     with Recorder() as recorder:
         private.copy_each(views, values)
         private.add_each(views, values)
-    assert vector.tolist() == [2.0, 4.0, 6.0]
-    assert len(recorder.operators) == 2
+        private.zero_each(views[:1])
+    assert vector.tolist() == [0.0, 4.0, 6.0]
+    assert len(recorder.operators) == 3

@@ -39,6 +39,7 @@ KEPT: Mapping[str, Any] = {
     "grpo.csv_numbers": False,
     "batch.micro": None,
     "optimizer.matrices": "by-width",
+    "optimizer.outer_step": "plain",
     "plan.recompute": None,
     "plan.execution": "graph",
     "compress.name": None,

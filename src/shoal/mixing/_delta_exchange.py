@@ -14,7 +14,7 @@ from functools import cache, partial
 
 from torch import Tensor
 
-from shoal.core.world import Peer, Tag, Task
+from shoal.core.world import Peer, Tag, Task, Work
 from shoal.mixing._base import BaseMixing
 from shoal.mixing._bounds import Bounds
 from shoal.mixing._delta_messages import Signs, decode, empty_rows, magnitudes_of, weighted_sum
@@ -39,7 +39,7 @@ class Exchange(ABC):
 
     def __init__(self, mixing: BaseMixing, routes: Routes, bounds: Bounds) -> None:
         self._world = mixing.world
-        self._compute = mixing.compute
+        self._guard = mixing.guard
         self._routes = routes
         self._bounds = bounds
 
@@ -51,6 +51,10 @@ class Exchange(ABC):
     def update(self, t: int, piece: FlatRange, arrived: Arrived) -> tuple[Tensor, list[slice]]:
         """The change of the agreed weights, with the same bits on all members, and the chunks whose updates it leaves
         out as faulty. Call it inside a computation."""
+
+    def own_chunk(self, t: int) -> slice | None:
+        """The elements of the piece of round `t` whose outer step this worker takes."""
+        return None
 
     def _mean(self, t: int, span: FlatRange, deltas: Arrived) -> tuple[Tensor, float]:
         """The mean of the bounded `deltas`, weighted by their samples, and their usual size."""
@@ -112,6 +116,9 @@ class TwoHops(Exchange):
         """That for the latest round in which this worker owns a chunk."""
         self.overlap = overlap_of(period)
 
+    def own_chunk(self, t: int) -> slice | None:
+        return self._chunks(t % self._period).get(self._world.me)
+
     def start(self, t: int, piece: FlatRange, own: Signs) -> Task[Arrived]:
         world = self._world
         routes = self._routes
@@ -119,7 +126,7 @@ class TwoHops(Exchange):
         for owner, cut in chunks.items() if world.me in routes.heads else ():
             routes.send(Tag(DELTAS, t), own.chunk(cut), [owner])
         duty = None
-        if (cut := chunks.get(world.me)) is not None:
+        if (cut := self.own_chunk(t)) is not None:
             duty = self._duty = world.spawn(self._own(t, piece.part(cut), own.chunk(cut), self._duty), UPDATES)
 
         async def update_of(owner: Peer) -> Signs:
@@ -133,7 +140,7 @@ class TwoHops(Exchange):
         return world.spawn(gather(), UPDATES)
 
     async def _own(self, t: int, chunk: FlatRange, own: Signs, earlier: Task[Signs] | None) -> Signs:
-        """An owner's duty. It does not wait for the owner's passes, only for its `earlier` duty."""
+        """An owner's duty. It waits only for its `earlier` duty, and the owner's steps do not wait for its lane."""
         routes = self._routes
         me = self._world.me
         if earlier is not None:
@@ -152,7 +159,10 @@ class TwoHops(Exchange):
             return replace(update, rows=self._outer_step.take(t, chunk, mean), usual=rounded)
 
         if update.samples and chunk.numel:
-            update = await self._compute(UPDATES, step, (10.0 + 3 * len(deltas)) * chunk.nbytes, timing=update)
+            flops = self._outer_step.flops_per_element * chunk.numel
+            work = Work(UPDATES, flops=flops, touched_bytes=(10.0 + 3 * len(deltas)) * chunk.nbytes, lane="serve")
+            update = await self._world.run(step, work, timing=update)
+            self._guard.flush()
         routes.publish(Tag(UPDATES, t), update)
         routes.pass_on(Tag(UPDATES, t), me, update)
         return update
@@ -163,5 +173,4 @@ class TwoHops(Exchange):
         factors = self._bounds.updates(t, magnitudes, {owner: update.usual for owner, update in counted.items()})
         update = decode([(factors.get(owner, 0.0), each.rows) for owner, each in arrived.items()], piece)
         chunks = self._chunks(t % self._period)
-        self._outer_step.follow(t, piece, update, chunks.get(self._world.me))
         return update, [chunks[owner] for owner, factor in factors.items() if not factor]

@@ -2,8 +2,8 @@
 
 Each round has three parts: the `Exchange`, the `OuterStep` of its owners, and the `RoundClosing` that waits for it.
 
-A member's difference from the agreed weights is both its unsent progress and its compression error, so a round in
-flight can be abandoned at any time without losing any work.
+A member's difference from the agreed weights, less its lead, is both its unsent progress and its compression error, so
+a round in flight can be abandoned at any time without losing any work.
 
 The devices of one machine average each piece exactly, and then count as one member. A spare gets the updates and sends
 nothing.
@@ -77,7 +77,7 @@ class StreamedDeltas(BaseMixing):
         self._period = period
         self._numel = sum(block.numel for block in self.blocks)
         self._dtype = dtype_of(self.blocks)
-        self._outer_step = OuterStep(momentum)
+        self._outer_step = OuterStep(context, momentum)
         self.bounds = Bounds(self.guard, period)
         is_group = len(heads) > 2
         has_owners = hops == 2 and (is_group or momentum > 0)
@@ -117,7 +117,7 @@ class StreamedDeltas(BaseMixing):
 
             def prepare() -> None:
                 agree_on_parameters(fresh)
-                self._outer_step.prepare(self.blocks)
+                self._outer_step.prepare(self.blocks, self._own_chunks())
 
             await self.compute("copy", prepare, 2.0 * sum(block.nbytes for block in fresh))
             self._outer_step.plain_until = t + self._repair_steps
@@ -216,8 +216,7 @@ class StreamedDeltas(BaseMixing):
     async def _start(self, number: int, t: int, *, sends: bool) -> None:
         """Start the round `number` after step `t`, with this machine's delta if it `sends` one."""
         world = self.world
-        cut = piece_of(self._numel, self._period, number)
-        piece = FlatRange(self.blocks, cut.start, cut.stop, self._dtype)
+        piece = self._piece(number)
         samples = self.context.batch if sends and not self._is_spare else 0
         if len(self._devices) > 1:
             samples = await self._average_devices(number, piece, samples)
@@ -234,8 +233,16 @@ class StreamedDeltas(BaseMixing):
             self._routes.pass_on(tag, head, own)
         self._in_flight.append(_Round(number, piece, own, self._exchange.start(number, piece, own)))
 
+    def _piece(self, number: int) -> FlatRange:
+        cut = piece_of(self._numel, self._period, number)
+        return FlatRange(self.blocks, cut.start, cut.stop, self._dtype)
+
+    def _own_chunks(self) -> list[FlatRange]:
+        cuts = {number: self._exchange.own_chunk(number) for number in range(self._period)}
+        return [self._piece(number).part(cut) for number, cut in cuts.items() if cut is not None]
+
     def _encode(self, piece: FlatRange) -> Tensor:
-        values = piece.parameters_less(AGREED)
+        values = self._outer_step.progress(piece)
         for earlier in self._in_flight:
             if earlier.own.samples and (earlier.piece.start, earlier.piece.numel) == (piece.start, piece.numel):
                 values -= _decoded(earlier)
@@ -261,9 +268,10 @@ class StreamedDeltas(BaseMixing):
                 round_.own = round_.own.without(skipped)
             round_.before = piece.read(AGREED)
             piece.add(AGREED, update)
+            shift = self._outer_step.follow(round_.number, piece, update)
             if round_.own.samples:
-                update -= _decoded(round_)
-            piece.shift_parameters(update)
+                shift -= _decoded(round_)
+            piece.shift_parameters(shift)
         self._record(round_)
 
     def _record(self, round_: _Round) -> None:

@@ -1,15 +1,25 @@
-"""The outer step of streamed deltas: Nesterov momentum on the mean delta of a chunk, sent with error feedback.
+"""The outer step of streamed deltas: Nesterov momentum on the flattened mean delta of a chunk, sent as signs.
 
-    v <- m v + mean;  update = mean + m v
+    d = flatten(mean);  v <- m v + d;  update = d + m v
 
-Only a chunk's owner knows the mean. While that is steady the update equals v, so every other member estimates v by a
-moving average of the updates, in which the errors of their signs cancel. The momentum therefore outlasts any change of
-owners. An owner's residual lasts for one membership epoch.
+Only a chunk's owner knows d and v. Every member estimates v from the updates, by solving for it:
+
+    update = (1 + m) v - m v_before
+
+The estimate has two uses. A new owner begins with it, so the momentum outlasts any change of owners. And members train
+at a *lead* of m v from the agreed weights, where the momentum will have taken those when their deltas arrive. Deltas
+are measured from there. If the momentum ends, the last lead counts as unsent progress.
+
+What the signs of an update miss is its owner's *residual*, which is added to the next one. Flattened tiles have none:
+it would delay their largest elements, and that costs more than losing it. Elsewhere it keeps elements without a
+gradient in place, such as the embeddings of rare tokens. The exact v and the residual last for one membership epoch.
+
+The *plain* step has d = mean, and no lead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import torch
 from torch import Tensor
@@ -17,54 +27,77 @@ from torch import Tensor
 from shoal.core.state import Block
 from shoal.mixing._delta_messages import decode, encode, magnitudes_of
 from shoal.mixing._flat import FlatRange
+from shoal.mixing._flattening import Tiles, flops_per_element
+from shoal.mixing._protocol import Context
+from shoal.mixing.agreed import AGREED
 from shoal.utils.finite import finite
 
 VELOCITY = "adaptive.velocity"
-"""The key of v in `Block.mixing_state`. It differs between members."""
+"""The key of the estimate of v in `Block.mixing_state`. It may differ between members."""
 
 
 class OuterStep:
-    """One member's momentum and residuals. Call its methods inside a computation."""
+    """One member's momentum and residuals. Call its methods inside a computation.
 
-    def __init__(self, momentum: float) -> None:
+    `take` uses no state of the buckets, so it may run while they change.
+    """
+
+    def __init__(self, context: Context, momentum: float) -> None:
         self._momentum = momentum
+        self._device = context.world.device
+        self._flattens = context.flattens and momentum > 0
+        self._lead = momentum if self._flattens else 0.0
+        self._estimate_rate = 1 / (1 + momentum) if self._flattens else 1 - momentum
+        """Without a lead the estimate may lag, and then has less of the signs' noise."""
+        self.flops_per_element = flops_per_element(block.spec for block in context.blocks) if self._flattens else 0.0
+        self._velocities: dict[int, Tensor] = {}
         self._residuals: dict[int, Tensor] = {}
-        """The first element of an own chunk → what the signs of its updates have missed."""
+        """The first element of an own chunk → its exact v, and its residual."""
         self.plain_until = 0
         """Earlier rounds take the plain mean, and leave the momentum as it is."""
 
-    def prepare(self, blocks: Sequence[Block]) -> None:
+    def prepare(self, blocks: Sequence[Block], own_chunks: Iterable[FlatRange]) -> None:
         for block in blocks:
             if not self._momentum:
                 block.mixing_state.pop(VELOCITY, None)
             elif VELOCITY not in block.mixing_state:
                 block.mixing_state[VELOCITY] = torch.zeros(block.numel, dtype=block.g.dtype, device=block.g.device)
+        if self._momentum:
+            self._velocities = {chunk.start: chunk.read(VELOCITY) for chunk in own_chunks if chunk.numel}
+
+    def progress(self, piece: FlatRange) -> Tensor:
+        """This member's difference from the agreed weights, without its lead."""
+        difference = piece.parameters_less(AGREED)
+        return difference.sub_(piece.read(VELOCITY), alpha=self._lead) if self._lead else difference
 
     def take(self, t: int, chunk: FlatRange, mean: Tensor) -> Tensor:
         """The rows of the owner's update in round `t`. `mean` is overwritten."""
         velocity = None
+        tiles = Tiles(chunk) if self._flattens and self._has_momentum(t) else None
+        if tiles is not None:
+            tiles.flatten(mean, self._device)
         if self._has_momentum(t):
-            velocity = chunk.read(VELOCITY).mul_(self._momentum).add_(mean)
+            velocity = self._velocities[chunk.start].mul_(self._momentum).add_(mean)
             mean.add_(velocity, alpha=self._momentum)
         if (residual := self._residuals.pop(chunk.start, None)) is not None:
             mean.add_(residual)
         rows = encode(mean)
-        is_finite = finite(magnitudes_of(rows, chunk))
-        if is_finite:
-            self._residuals[chunk.start] = mean.sub_(decode([(1.0, rows)], chunk))
-        if velocity is not None:
-            chunk.write(VELOCITY, velocity if is_finite else velocity.zero_())
+        if finite(magnitudes_of(rows, chunk)):
+            residual = self._residuals[chunk.start] = mean.sub_(decode([(1.0, rows)], chunk))
+            if tiles is not None:
+                tiles.clear(residual)
+        elif velocity is not None:
+            velocity.zero_()
         return rows
 
-    def follow(self, t: int, piece: FlatRange, update: Tensor, own: slice | None) -> None:
-        """Follow the momentum of the other owners of `piece`, whose `update` is being applied."""
+    def follow(self, t: int, piece: FlatRange, update: Tensor) -> Tensor:
+        """Estimate v from the `update` of `piece`. Returns that update plus the change of this member's lead."""
         if not self._has_momentum(t):
-            return
-        before = piece.read(VELOCITY)
-        velocity = before.lerp(update, 1 - self._momentum)
-        if own is not None:
-            velocity[own] = before[own]
-        piece.write(VELOCITY, velocity)
+            return update
+        velocity = piece.read(VELOCITY)
+        change = (update - velocity).mul_(self._estimate_rate)
+        piece.write(VELOCITY, velocity.add_(change))
+        return change.mul_(self._lead).add_(update)
 
     def _has_momentum(self, t: int) -> bool:
         return self._momentum > 0 and t >= self.plain_until

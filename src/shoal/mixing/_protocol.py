@@ -105,6 +105,7 @@ class Context:
         batch: this worker's samples in a step.
         machines: worker → the number of its machine, where an elastic run knows it.
         loaded: this worker's model and data; None in the wrapper and in timing mode.
+        flattens: the job's ``optimizer.outer_step`` is "flattened".
     """
 
     world: World
@@ -119,6 +120,7 @@ class Context:
     batch: int = 1
     machines: Mapping[Peer, int] = field(default_factory=dict[Peer, int])
     loaded: LoadedJob | None = None
+    flattens: bool = False
 
 
 class Mixing(Protocol):

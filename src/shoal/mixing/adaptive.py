@@ -26,7 +26,12 @@ Two machines send their signs to each other, and u = m. From three on, each chun
 signs and sends the signs of the update to all, so that a member's traffic does not grow with the group. That update has
 Nesterov `momentum` μ, and the owner keeps what its signs miss:
 
-    v <- μ v + m;  u = sign(m + μ v + what was missed)
+    d = flatten(m);  v <- μ v + d;  u = sign(d + μ v + what was missed)
+
+Under momentum, `flatten` gives the owner's rows of each hidden matrix equal singular values, twice their root mean
+square, and what the signs miss of those rows is dropped. Members then train at a + μ v, where the agreed weights will
+be when their deltas arrive, and measure those from there. They estimate v from the updates.
+``optimizer.outer_step = "plain"`` turns all of that off.
 
 What a member's signs miss stays in x_i - a, and is sent later. A member without samples only applies the updates. Each
 member keeps its own optimizer state. Adam divides by the gradient's magnitude, which has more noise on b_i samples than

@@ -13,6 +13,7 @@ from shoal.core.network.measured import LinkTable, MeasuredLinks
 from shoal.core.plan import BlockSpec
 from shoal.core.state.layout import DTYPES, gradient_dtype
 from shoal.core.world import Peer
+from shoal.mixing._flattening import flops_per_element
 
 ALIKE = 1.3
 """Links within this factor of the median count as equal, so that noise changes no chunk."""
@@ -37,6 +38,11 @@ class Sizes:
             ]
         return self._known[codec]
 
+    @cached_property
+    def flattening_flops(self) -> float:
+        """Of one outer step on all buckets."""
+        return flops_per_element(self.blocks) * self.numel
+
     def total(self, codec: str) -> int:
         return sum(self.of_blocks(codec))
 
@@ -48,7 +54,7 @@ class Network:
     Args:
         machines: the workers of each machine. The first is its head, which exchanges messages with other machines.
         byte_s: worker → the computing time that it loses for each byte that it sends or receives.
-        memory_byte_s: the slowest worker's time for a byte of its memory; 0.0 if unknown.
+        memory_byte_s, flop_s: the slowest worker's time for a byte of its memory, and for a FLOP; 0.0 if unknown.
     """
 
     links: MeasuredLinks
@@ -57,6 +63,7 @@ class Network:
     spares: Sequence[Peer]
     byte_s: Mapping[Peer, float]
     memory_byte_s: float = 0.0
+    flop_s: float = 0.0
 
     @cached_property
     def workers(self) -> Hop:

@@ -232,8 +232,10 @@ class Deltas(Method):
             return max(slowed_s + nbytes * heads.handling_byte_s, busy_s, (heads.latency_s + busy_s) / OVERLAP)
         busy_s = nbytes * heads.chunked_byte_s(self.owners) / LINK_LOAD
         turns = turns_of(group.sizes.numel, self.period, len(self.owners) or heads.count)
+        outer_s = self._outer_step_s(group)
+        slowed_s += outer_s
         load = busy_s / max(busy_s, slowed_s)  # on a full link, each hop gets only half of it
-        under_way_s = 2 * heads.latency_s + busy_s * (1 + turns) / (2 - load)
+        under_way_s = 2 * heads.latency_s + turns * outer_s + busy_s * (1 + turns) / (2 - load)
         return max(
             slowed_s + 2 * nbytes * heads.handling_byte_s / heads.count,
             busy_s,
@@ -257,6 +259,13 @@ class Deltas(Method):
     def state_bytes(self, sizes: Sizes) -> float:
         """It catches up beforehand."""
         return 0.0
+
+    def _outer_step_s(self, group: Group) -> float:
+        """The time in which an owner flattens its chunk of a round. It shares its device with the passes."""
+        if not self.momentum:
+            return 0.0
+        share = max(self.owners.values()) / sum(self.owners.values()) if self.owners else 1 / group.network.heads.count
+        return share * group.sizes.flattening_flops / self.period * group.network.flop_s
 
     def _is_chunked(self, machines: int) -> bool:
         return self.hops == 2 and (machines >= SMALLEST_GROUP or self.momentum > 0)

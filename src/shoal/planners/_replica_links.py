@@ -66,14 +66,19 @@ class ReplicaLinks(LinkTable):
         table._free = np.ones(len(self._resources))
         for resource in busy.keys() & self._resources.keys():
             table._free[self._resources[resource]] = max(LEAST_FREE, 1 - busy[resource])
-        memory_byte_s = max(
-            fraction / self._cluster.device(device).memory_bandwidth_bytes_per_s
+        stages = [
+            (self._cluster.device(device), fraction)
             for name in names
             for device, fraction in zip(self._replicas[name], self._fractions, strict=True)
-        )
-        machines = [[name] for name in names]
+        ]
         return Network(
-            links=self.links, table=table, machines=machines, spares=(), byte_s={}, memory_byte_s=memory_byte_s
+            links=self.links,
+            table=table,
+            machines=[[name] for name in names],
+            spares=(),
+            byte_s={},
+            memory_byte_s=max(fraction / device.memory_bandwidth_bytes_per_s for device, fraction in stages),
+            flop_s=max(fraction / device.flops for device, fraction in stages),
         )
 
 

@@ -214,6 +214,11 @@ def copy_each(targets: list[Tensor], values: list[Tensor]) -> None:
     cast(Any, torch)._foreach_copy_(targets, values)
 
 
+def zero_each(targets: list[Tensor]) -> None:
+    """As `add_each`, but fills the targets with zeros."""
+    cast(Any, torch)._foreach_zero_(targets)
+
+
 # -------------------------------------------------------------------------------------------------------- operators
 
 _aten = torch.ops.aten

@@ -1,5 +1,6 @@
 """What a large group decides for a long job on an 8B model, with home uplinks."""
 
+from dataclasses import replace
 from itertools import pairwise
 from random import Random
 
@@ -9,9 +10,12 @@ from runtime.elastic import crowds
 from runtime.elastic.crowds import BATCH, BATCH_S, HOST, LEAST_PASS_S, UPLINK_BYTES_PER_S, Crowd
 from shoal.cluster.cards import device_names
 from shoal.cluster.pass_cost import PassCost
+from shoal.core.plan import BlockSpec, Costs, ParamSlice
+from shoal.mixing.prices import Deltas
 from shoal.runtime.elastic.decision import decide
 from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
+from shoal.runtime.elastic.replicas.tuning import Tuner
 from shoal.runtime.elastic.reports import Compute, MemberLinks, MemberReport, Wishes
 from shoal.runtime.preparation.defaults import open_defaults
 
@@ -127,3 +131,25 @@ def test_noise_changes_nothing_in_a_group_of_64(card):
     assert "owners" not in first.order.choice.options
     decision = decided(64, card, noise=0.08, seed=1, previous=first)
     assert decision.order.choice.outline == first.order.choice.outline
+
+
+def test_the_owners_outer_step_is_priced():
+    def step_s(momentum):
+        return Deltas(1, momentum=momentum).step_s(group)
+
+    job = crowds.job_of(Crowd(members=4))
+    matrix = BlockSpec(
+        name="w", slices=(ParamSlice(name="w", shape=(512, 512), dtype="float32"),), decay=False, ready=1
+    )
+    costs = Costs(forward_flops=1e9, backward_flops=2e9)
+    peers = sorted(device_names(4))
+    times = Tuner(
+        fixed={},
+        plan=replace(crowds.plan_of(job), blocks=(matrix,), costs=costs),
+        micro=BATCH,
+        speeds=dict.fromkeys(peers, 1.0),
+        links={peer: {other: (0.0, 1e15) for other in peers if other != peer} for peer in peers},
+    )
+    group = times.group(dict.fromkeys(peers, BATCH // 4))
+    flops = 5 * 3 * 2 * 512**3  # five iterations of three products
+    assert step_s(0.5) - step_s(0.0) == pytest.approx(flops / 4 / 3e9)

@@ -88,6 +88,11 @@ class Optim(StrategyTable):
         description='How "muon" tells the head from the hidden matrices. Runs of Shoal 0.5 and earlier keep "by-width",'
         " which leaves some hidden matrices to AdamW.",
     )
+    outer_step: Literal["flattened", "plain"] = Field(
+        default="flattened",
+        description='Of streamed deltas with momentum. "flattened" evens out the singular values of the mean delta, and'
+        ' members train ahead of the agreed weights. Runs of Shoal 0.5 and earlier keep "plain", which does neither.',
+    )
 
 
 class Schedule(Table):

@@ -317,6 +317,7 @@ def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate,
             batch=plan.route_of(world.me).share,
             machines=plan.island if world.open else {},  # adaptive sends one update per machine
             loaded=loaded,
+            flattens=job.optimizer.outer_step == "flattened",
         )
         parts.append((name, registry.strategy("mixing", name)(context), context.blocks))
     return parts[0][1] if len(parts) == 1 else Groups(parts)

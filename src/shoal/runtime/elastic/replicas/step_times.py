@@ -109,6 +109,12 @@ class StepTimes(SubsetSearch):
             last_pass_s=min(self.seconds(peer, (share - 1) % self.micro + 1) for peer, share in working.items()),
         )
 
+    def _flop_s(self, workers: Iterable[Peer]) -> float:
+        """The slowest worker's time for a FLOP, as in its passes."""
+        costs = self.plan.costs
+        flops_per_s = min(map(self.speed_of, workers)) * (costs.forward_flops + costs.backward_flops)
+        return 1 / flops_per_s if flops_per_s else 0.0
+
     def _network(self, workers: tuple[Peer, ...], spares: tuple[Peer, ...]) -> Network:
         if (workers, spares) not in self._networks:
             self._networks[workers, spares] = Network(
@@ -118,5 +124,6 @@ class StepTimes(SubsetSearch):
                 spares=spares,
                 byte_s=self.byte_s,
                 memory_byte_s=max(self.memory_byte_s.get(peer, 0.0) for peer in workers),
+                flop_s=self._flop_s(workers),
             )
         return self._networks[workers, spares]

@@ -1,0 +1,99 @@
+"""Flattens the singular values of the hidden matrices in an owner's mean delta.
+
+A few directions dominate a mean delta. They limit the length of the outer step, because the members overshoot in them,
+while all other directions move too little. With equal singular values, the step can be longer in all of those.
+
+An owner has only its chunk, so it flattens *tiles*: whole rows of one matrix. Embeddings, the head, vectors and a row
+that the chunk cuts keep the plain mean.
+
+Source: IsoLoCo (arXiv:2607.03011), which flattens whole matrices.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from itertools import pairwise
+
+import torch
+from torch import Tensor
+
+from shoal.core.plan import BlockSpec
+from shoal.mixing._flat import FlatRange
+from shoal.optim.muon import ITERATION, ITERATIONS
+from shoal.utils.torch_private import copy_each, zero_each
+
+GAIN = 2.0
+"""The singular values become this multiple of their root mean square. The signs of an update keep 2 / π of that."""
+LONGEST_SIDE = 1024
+"""The limit of a tile's shorter side, to which the FLOPs per element are proportional."""
+TINY = 1e-30
+
+
+class Tiles:
+    """The tiles of a chunk. The methods change a vector of that chunk in place."""
+
+    def __init__(self, chunk: FlatRange) -> None:
+        self._starts: dict[tuple[int, int], list[int]] = defaultdict(list)
+        """Rows and columns → the first element of each tile with that shape."""
+        for start, rows, columns in tiles_of(chunk):
+            self._starts[rows, columns].append(start)
+
+    def flatten(self, values: Tensor, device: torch.device) -> None:
+        """Tiles of one shape are computed together, on `device`."""
+        for alike in self._views(values):
+            flat = flattened(torch.stack(alike).to(device))
+            copy_each(alike, [*flat.contiguous().to(values.device)])
+
+    def clear(self, values: Tensor) -> None:
+        for alike in self._views(values):
+            zero_each(alike)
+
+    def _views(self, values: Tensor) -> Iterator[list[Tensor]]:
+        for (rows, columns), starts in self._starts.items():
+            yield [values[start : start + rows * columns].view(rows, columns) for start in starts]
+
+
+def tiles_of(chunk: FlatRange) -> Iterator[tuple[int, int, int]]:
+    """The first element, the rows and the columns of each tile of `chunk`."""
+    offset = 0
+    for block, cut in chunk.cuts.items():
+        for start, rows, columns in block.matrices:
+            first = max(0, -((start - cut.start) // columns))
+            count = min(rows, (cut.stop - start) // columns) - first
+            if count < 2:
+                continue
+            parts = -(-count // LONGEST_SIDE) if columns > LONGEST_SIDE else 1
+            for begin, end in pairwise(first + count * k // parts for k in range(parts + 1)):
+                yield offset + start - cut.start + begin * columns, end - begin, columns
+        offset += cut.stop - cut.start
+
+
+def flattened(tiles: Tensor) -> Tensor:
+    """`tiles` [count, rows, columns] with `GAIN` times their norms and about equal singular values."""
+    if tiles.shape[1] > tiles.shape[2]:
+        return flattened(tiles.mT).mT
+    a, b, c = ITERATION  # Muon's Newton-Schulz iteration
+    norms = _norms(tiles)
+    x = tiles / norms
+    for _ in range(ITERATIONS):
+        gram = x @ x.mT
+        x = torch.baddbmm(x, torch.baddbmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)
+    return x * (GAIN * norms / _norms(x))
+
+
+def flops_per_element(specs: Iterable[BlockSpec]) -> float:
+    """Of flattening these buckets, at most: it counts every matrix as hidden, and every tile as large as it can be."""
+    flops = 0.0
+    numel = 0
+    for piece in (piece for spec in specs for piece in spec.slices):
+        numel += piece.numel
+        if len(piece.shape) > 1 and piece.numel:
+            sides = piece.shape[0], piece.numel // piece.shape[0]
+            short = min(*sides, LONGEST_SIDE)
+            flops += piece.numel * ITERATIONS * short * (4 + 2 * short / max(sides))
+    return flops / max(1, numel)
+
+
+def _norms(tiles: Tensor) -> Tensor:
+    return torch.linalg.vector_norm(tiles, dim=(1, 2), keepdim=True).clamp(min=TINY)
