@@ -1,4 +1,4 @@
-"""What the `Tuner` chooses, and what it knows of the members' states."""
+"""The `Tuner`'s result, and its input about the members' states."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Choice:
 
     Args:
         shares: samples of a step; 0 for a spare. Members that it omits are on standby: they get no updates.
-        options: of the algorithm `adaptive`; None for the algorithm that the job names.
+        options: the options of the algorithm `adaptive`; None for the algorithm that the job names.
         stride: the job's steps that one step with `shares` covers.
         compute_s, step_s: predicted for such a step, without and with waiting for the network.
         cost_s: predicted seconds for the progress of one exact step, including a share of `setup_s`.
@@ -38,17 +38,17 @@ class Choice:
 
     @property
     def method(self) -> Method:
-        """The algorithm that a job names is taken for exact gradients."""
+        """The chosen method. An algorithm that the job names is treated as exact gradients."""
         return Gradients() if self.options is None else method_of(self.options, self.stride)
 
     @property
     def period(self) -> int:
-        """That of streamed deltas, in the job's steps; 0 with any other method."""
+        """The period of streamed deltas, in the job's steps; 0 with any other method."""
         return math.ceil(self.stride * (self.options or {}).get("period", 0))
 
     @property
     def outline(self) -> object:
-        """What a user would notice of it. Chunks follow the links silently."""
+        """The aspects of this choice that a user would notice. The owners' chunks follow the links unannounced."""
         return self.shares, self.options and {key: value for key, value in self.options.items() if key != "owners"}
 
     @property
@@ -89,5 +89,5 @@ class Holders:
     streaming: bool = False
 
     def missing_share(self, peer: Peer) -> float:
-        """Of a snapshot, before `peer` can take local steps."""
+        """The share of a snapshot that `peer` must still receive before it can take local steps."""
         return 1 - self.received.get(peer, 0.0) if peer in self.lacking - self.caught_up else 0.0
