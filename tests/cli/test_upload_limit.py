@@ -21,14 +21,16 @@ pytestmark = pytest.mark.system
 __all__ = ["machines", "node_a", "own_labs", "started"]
 
 LIMIT = 125e3
-WIDE = ("--set", "model.args={width=64, layers=1, heads=1}")
-"""Its gradients take three seconds at the limit."""
 
 
-def upload_rates(tmp_path: Path, *, window_s: int, total_s: int) -> list[float]:
-    """What a friend that could fill its uplink sends in each window, as the lab counts it, over its limit."""
+def upload_rates(tmp_path: Path, *, width: int, window_s: int, total_s: int) -> list[float]:
+    """What a friend that could fill its uplink sends in each window, as the lab counts it, over its limit.
+
+    It sends nothing while it computes. The gradients of a model of `width` 64 take 2.5 s, and those of 128 about 8 s.
+    """
+    model = ("--set", f"model.args={{width={width}, layers=1, heads=1}}")
     with two_homes(tmp_path, ("h-2", "home")) as homes:
-        host = homes.start("host", "host", "job.toml", *WIDE, *ALL_REDUCE, "--set", "run.log_every=1")
+        host = homes.start("host", "host", "job.toml", *model, *ALL_REDUCE, "--set", "run.log_every=1")
         invitation = until(host, "invitation")["invitation"]
         friend = homes.start("friend", "join", invitation, "--threads", "1", "--upload-limit", "1 Mbps")
         train_together(friend)
@@ -48,14 +50,14 @@ def upload_rates(tmp_path: Path, *, window_s: int, total_s: int) -> list[float]:
 
 @pytest.mark.usefixtures("own_labs")
 def test_a_member_keeps_to_its_limit(tmp_path: Path) -> None:
-    (rate,) = upload_rates(tmp_path, window_s=6, total_s=6)
+    (rate,) = upload_rates(tmp_path, width=64, window_s=6, total_s=6)
     assert 0.5 < rate < 1.1  # on a busy machine, a step's computation is a good part of so short a window
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("own_labs")
 def test_a_member_stays_within_a_tenth_of_its_limit_over_every_minute(tmp_path: Path) -> None:
-    rates = upload_rates(tmp_path, window_s=60, total_s=180)
+    rates = upload_rates(tmp_path, width=128, window_s=60, total_s=180)
     assert min(rates) > 0.9 and max(rates) < 1.1
 
 
