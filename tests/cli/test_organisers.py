@@ -28,6 +28,7 @@ def test_a_host_keeps_control_of_its_run(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
     anna = machines("anna")
+    bob = machines("bob")
     started.append(host := node_a.start("host", "job.toml", "--name", "host", "--json"))
     first = until(host, "invitation")
     started.append(friend := anna.start("join", first["invitation"], "--name", "anna", "--keep-for", "1h", "--json"))
@@ -40,9 +41,11 @@ def test_a_host_keeps_control_of_its_run(
     assert reserved["organisers"] == peers[1:] and reserved["replacement"]["name"] != first["name"]
     assert "only the host and those that it names may invite" in refusal(anna, "invite")
     assert "may revoke" in refusal(anna, "invite", "--revoke", first["name"])
-    assert "is not from the host or one of its organisers" in refusal(machines("bob"), "join", first["invitation"])
+    assert "is not from the host or one of its organisers" in refusal(bob, "join", first["invitation"])
     assert json.loads(node_a.run("organisers", "--add", "anna", "--json")) == {"organisers": peers}
-    assert "shoal join shoal1" in anna.run("invite")
+    invitation = json.loads(anna.run("invite", "--json"))["invitation"]
+    started.append(guest := bob.start("join", invitation, "--json"))
+    assert len(until(guest, "start")["peers"]) == 3
 
 
 def test_expelling_one_friend_does_not_lock_the_others_out(

@@ -5,14 +5,17 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+import shoal as api
 from cli.test_joining import ALL_REDUCE, Machine, machines, node_a, started, until
 from cli.test_two_homes import stop, train_together, two_homes
 from forks import Program
+from shoal.errors import UserError
 from shoal.runtime.members.reachability import Reach
 from simulation.lab.conftest import own_labs
 
@@ -97,3 +100,12 @@ def test_a_run_remembers_the_limit_until_it_is_lifted(tmp_path: Path) -> None:
 def test_a_limit_that_cannot_work_is_refused(shoal: Callable[..., Any], command: tuple[str, ...], message: str) -> None:
     ran = shoal(*command)
     assert ran.status == 2 and "--upload-limit" in ran.err and message in ran.err
+
+
+@pytest.mark.quick
+def test_python_takes_the_same_limit() -> None:
+    calls = [partial(api.join, "shoal1"), partial(api.start, "job.toml", host=True)]
+    calls += [partial(api.finetune, "model", "data", host=True), partial(api.pretrain, "data", host=True)]
+    for call in (*calls, partial(api.share, object())):
+        with pytest.raises(UserError, match="too little to stay in a run"):
+            call(upload_limit="5 kbps")
