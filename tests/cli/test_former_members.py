@@ -13,7 +13,8 @@ import pytest
 from cli.test_joining import Machine, machines, node_a, started, until
 from forks import Program
 from shoal.cli.members import peer_lines
-from shoal.runtime.roster.credentials import MemberView, NetworkFolder, View, noted
+from shoal.runtime.roster.active_runs import noted
+from shoal.runtime.roster.credentials import MemberView, NetworkFolder, View
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.invitation import Contact, RunCredentials
 from shoal.utils.system import locked

@@ -226,7 +226,7 @@ class StoredSession(Session):
         self._has_ended = False
 
     def has_ended(self) -> bool:
-        from shoal.runtime.roster.credentials import is_going_on
+        from shoal.runtime.roster.active_runs import is_going_on
 
         if self._has_ended:
             return True
@@ -243,7 +243,7 @@ class StoredSession(Session):
         return True
 
     def request_stop(self) -> None:
-        from shoal.runtime.roster.credentials import going
+        from shoal.runtime.roster.active_runs import going
 
         if self.was_stopped or self.has_ended():
             return

@@ -64,7 +64,8 @@ def invite(
 
     A revocation reaches all members in about a second. Machines that have already joined with the invitation stay.
     """
-    from shoal.runtime.roster.credentials import NetworkFolder, find
+    from shoal.runtime.roster.active_runs import find
+    from shoal.runtime.roster.credentials import NetworkFolder
 
     there = find(run)
     network = NetworkFolder(there.folder)
@@ -96,7 +97,8 @@ def expel(
     returns. Nobody can expel the host.
     """
     from shoal.cli.members import machine_named
-    from shoal.runtime.roster.credentials import NetworkFolder, find
+    from shoal.runtime.roster.active_runs import find
+    from shoal.runtime.roster.credentials import NetworkFolder
     from shoal.transport.peering.keys import key_part
 
     network = NetworkFolder(find(run).folder)
@@ -143,7 +145,8 @@ def organisers(
     invitations, and prints a new one.
     """
     from shoal.cli.members import machines_with
-    from shoal.runtime.roster.credentials import NetworkFolder, find
+    from shoal.runtime.roster.active_runs import find
+    from shoal.runtime.roster.credentials import NetworkFolder
 
     if everybody and (reserve or add or remove):
         raise UserError("it contradicts the other options", key="--everybody", hint="give it alone")

@@ -27,7 +27,7 @@ from shoal.runtime.processes import mailbox
 from shoal.runtime.processes.answerer import Answerer
 from shoal.runtime.processes.forkserver import ForkServer
 from shoal.runtime.processes.processes import Ending, child_command, launch
-from shoal.runtime.roster.credentials import is_going_on
+from shoal.runtime.roster.active_runs import is_going_on
 from shoal.runtime.step.generation import can_generate, longest_context
 from shoal.utils.gpu import limit_memory
 from shoal.utils.signals import StopSignals

@@ -20,7 +20,8 @@ from shoal.runtime.lending.listener import Listener
 from shoal.runtime.lending.protocol import POLL_S, PROBLEM_LETTERS, Order, is_standing, key_of
 from shoal.runtime.members.joining import this_machine
 from shoal.runtime.members.visit import UnreachableError
-from shoal.runtime.roster.credentials import NetworkFolder, state_folder
+from shoal.runtime.roster.active_runs import state_folder
+from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.transport.peering.invitation import Invitation
 from shoal.transport.peering.keys import key_part, machine_secret, public_key, worker_secret
 from shoal.utils import system

@@ -21,7 +21,8 @@ from shoal.runtime.members.reachability import Reach
 from shoal.runtime.members.relaying import serve
 from shoal.runtime.members.visit import GuestConnection
 from shoal.runtime.preparation.prepare import Prepared, read
-from shoal.runtime.roster.credentials import NetworkFolder, View, noted
+from shoal.runtime.roster.active_runs import noted
+from shoal.runtime.roster.credentials import NetworkFolder, View
 from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.endpoint import Endpoint
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials

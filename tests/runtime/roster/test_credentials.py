@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from shoal.errors import UserError
-from shoal.runtime.roster.credentials import MemberView, NetworkFolder, View, find, going, noted
+from shoal.runtime.roster.active_runs import find, going, noted
+from shoal.runtime.roster.credentials import MemberView, NetworkFolder, View
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.invitation import Contact, RunCredentials
 

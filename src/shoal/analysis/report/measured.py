@@ -20,7 +20,7 @@ from shoal.analysis.report.summary import PACE_DEBT_LIMIT
 from shoal.analysis.steps import WARMUP, StepTable
 from shoal.errors import UserError
 from shoal.runtime.processes.log_reader import SIMULATED, UNKNOWN, Logs
-from shoal.runtime.roster.credentials import is_going_on
+from shoal.runtime.roster.active_runs import is_going_on
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event
 

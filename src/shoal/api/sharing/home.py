@@ -10,7 +10,7 @@ from itertools import count
 from pathlib import Path
 
 from shoal.errors import UserError
-from shoal.runtime.roster.credentials import active_run, going, state_folder
+from shoal.runtime.roster.active_runs import active_run, going, state_folder
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils import system
 

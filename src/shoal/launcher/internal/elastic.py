@@ -33,7 +33,8 @@ from shoal.runtime.members.visit import REPLY_WAIT_S
 from shoal.runtime.preparation.prepare import Prepared, cannot_write, read
 from shoal.runtime.processes.forkserver import ForkServer
 from shoal.runtime.processes.processes import STOPPED, Ending
-from shoal.runtime.roster.credentials import NetworkFolder, noted
+from shoal.runtime.roster.active_runs import noted
+from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.scripts import terms
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.invitation import Invitation

@@ -9,7 +9,8 @@ from pathlib import Path
 
 from shoal.errors import UserError
 from shoal.runtime.members import cache_space
-from shoal.runtime.roster.credentials import NetworkFolder, is_going_on
+from shoal.runtime.roster.active_runs import is_going_on
+from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.worker import RunFolder
 from shoal.utils import cache
 

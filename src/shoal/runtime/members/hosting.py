@@ -26,7 +26,8 @@ from shoal.runtime.preparation import resuming
 from shoal.runtime.preparation.prepare import Prepared, cannot_write, prepare, read, request
 from shoal.runtime.preparation.private_data import workers_of
 from shoal.runtime.preparation.resources import Resources
-from shoal.runtime.roster.credentials import NetworkFolder, refuse_twice
+from shoal.runtime.roster.active_runs import refuse_twice
+from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
 
 LOAN_RELAY_S = 15.0

@@ -43,7 +43,8 @@ from shoal.runtime.preparation.precision import check_precision
 from shoal.runtime.preparation.prepare import Prepared, cannot_write, read, texts, write
 from shoal.runtime.preparation.resources import Resources, offered
 from shoal.runtime.preparation.slots import here, numbered, on_this_machine, with_threads, within_free_memory
-from shoal.runtime.roster.credentials import NetworkFolder, refuse_twice
+from shoal.runtime.roster.active_runs import refuse_twice
+from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.address import MOST_PLACES, Address
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials

@@ -6,7 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from shoal.errors import UserError
-from shoal.runtime.roster.credentials import NetworkFolder, state_folder
+from shoal.runtime.roster.active_runs import state_folder
+from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.worker import RunFolder
 from shoal.utils.files import write_whole
 

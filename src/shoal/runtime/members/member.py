@@ -16,7 +16,8 @@ from shoal.runtime.members.shard_files import ShardFiles, has_shards
 from shoal.runtime.members.status import StatusLobby, WorkerStatus
 from shoal.runtime.members.totals_exchange import TotalsExchange
 from shoal.runtime.preparation.prepare import Prepared
-from shoal.runtime.roster.credentials import NetworkFolder, state_folder
+from shoal.runtime.roster.active_runs import state_folder
+from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.roster.totals import WorkerRecord
 from shoal.runtime.scripts.jobs import trains_all_weights
 from shoal.runtime.worker import RunFolder

@@ -21,7 +21,8 @@ from shoal.errors import UserError
 from shoal.runtime.members.reachability import Reach, links
 from shoal.runtime.members.status import StatusLobby, seen
 from shoal.runtime.members.visit import fetch_credentials, relays_of
-from shoal.runtime.roster.credentials import MemberView, NetworkFolder, noted, refuse_twice, state_folder
+from shoal.runtime.roster.active_runs import noted, refuse_twice, state_folder
+from shoal.runtime.roster.credentials import MemberView, NetworkFolder
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.downloads import ArtifactStore

@@ -23,7 +23,7 @@ from shoal.errors import ShoalError, UserError
 from shoal.models.decoding import Prompt
 from shoal.runtime.loop.chat_session import Reply
 from shoal.runtime.processes.answerer import Answerer, Replies
-from shoal.runtime.roster.credentials import is_going_on
+from shoal.runtime.roster.active_runs import is_going_on
 from shoal.utils.files import write_whole
 from shoal.utils.system import locked
 

@@ -13,7 +13,7 @@ from shoal.analysis.report.page.content import Told, add_metrics, club_in, predi
 from shoal.analysis.steps import StepTable
 from shoal.runtime.processes.log_reader import Tail
 from shoal.runtime.processes.logs import SESSION
-from shoal.runtime.roster.credentials import is_going_on
+from shoal.runtime.roster.active_runs import is_going_on
 from shoal.runtime.worker import RunFolder
 
 MOST_SPANS = 24_000

@@ -12,7 +12,7 @@ from shoal.analysis.report.live.server import Server
 from shoal.analysis.report.live.shown import Shown
 from shoal.analysis.report.page.document import OF_STEPS, charts, parts, title_of
 from shoal.errors import UserError
-from shoal.runtime.roster.credentials import is_going_on
+from shoal.runtime.roster.active_runs import is_going_on
 from shoal.runtime.worker import RunFolder
 
 LOOK_S, LOOK_CLOSELY_S = 1.0, 5.0
