@@ -26,6 +26,9 @@ FINALISTS = 3
 """The most layouts of equal replicas that are simulated. They differ in their depth or their method."""
 UPDATES = 1.05
 """About how much longer every simulated step is than by the formulas, which leave out the optimizer."""
+SHARED_ERROR = 0.5
+"""If a simulation shows that the formulas err by a factor, they are expected to err by at least this power of it for
+other layouts of that depth. The rest may be a wait for links that another method avoids."""
 UNCUT = range(1, 2)
 CUT = range(2, sys.maxsize)
 ANY_DEPTH = range(1, sys.maxsize)
@@ -87,7 +90,7 @@ def promising_shares(attempts: Attempts, layouts: Sequence[Replicas]) -> list[Sh
     """Those of the best of the `layouts` that have one stage, and equal ones for all devices, as the default planner
     has: the formulas know neither gradient factors nor groups of tensors, which may make all devices pay."""
     uncut = sorted((each for each in layouts if each.depth == 1), key=lambda each: each.rank)
-    found: list[Shares] = [{pipe.devices[0]: pipe.share for pipe in each.state.pipes} for each in uncut[:1]]
+    found: list[Shares] = [each.shares for each in uncut[:1]]
     peers = attempts.cluster.peers
     size = attempts.job.batch.size
     if 1 < len(peers) <= size and split(size, peers) not in found:
@@ -127,14 +130,18 @@ def equal_replicas(
     """
     found = sorted(_layouts(attempts, methods, depths, rival_s), key=lambda each: each[0].rank)
     finalists: dict[tuple[int, str], tuple[float, Solution]] = {}
+    errors: dict[int, float] = {}  # depth → by what factor the formulas erred for its first finalist
     for replicas, search in found:
         if replicas.cost_s >= rival_s or len(finalists) == FINALISTS:  # the formulas err on the fast side
             break
+        if replicas.cost_s * errors.get(replicas.depth, 1.0) ** SHARED_ERROR >= rival_s:
+            continue
         kind = replicas.depth, replicas.method.description
         bucket = attempts.job.mixing.bucket if bucket_of is None else bucket_of(replicas.depth)
         if kind not in finalists and (solution := _solution(attempts, replicas, search, bucket)) is not None:
             rank = solution.step_s * replicas.steps * replicas.method.margin
             finalists[kind] = rank, solution
+            errors.setdefault(replicas.depth, solution.step_s / replicas.step_s / UPDATES)
             rival_s = min(rival_s, rank / UPDATES)
     _, best = min(finalists.values(), key=lambda each: each[0], default=(math.inf, None))
     return best, [replicas for replicas, _ in found]

@@ -6,7 +6,7 @@ These are ``hexiscale``; up to 64 devices also ``op-fence`` and ``megatron``; up
 The best single device, each host and each island are also planned by themselves, with the memory settings that they
 need, so the plan never loses to one of them. With ``mixing.name = "adaptive"``, replicas with equal cuts are priced
 with its method. With ``mixing.policy``, the synchronisation and the codecs are chosen together with the placement,
-and the result is at least as fast as that of ``data-parallel``.
+and the choice of ``data-parallel`` is among the candidates.
 """
 
 from __future__ import annotations

@@ -47,6 +47,7 @@ from shoal.planners._fastest import (
 )
 from shoal.planners._scoring import Judge
 from shoal.planners._whole_replicas import Shares, bucket_sizes, whole_solution
+from shoal.utils.heap import rare_collections
 
 CUTTER = "op-fence"
 """The planner that tries the codecs, if the cluster is small enough for it."""
@@ -59,8 +60,8 @@ SCHEDULE_GAIN = 1.5
 class Refiner(Protocol):
     """The search over methods, bucket sizes and groups of tensors for one data-parallel plan."""
 
-    def refined(self, *, lossy: bool, rival_s: float) -> Mix | None:
-        """The best ``[mixing]``; None unless it ranks below `rival_s`."""
+    def refined(self, *, lossy: bool, can_stream: bool, rival_s: float) -> Mix | None:
+        """The best ``[mixing]``, with streamed deltas only if it `can_stream`; None unless it ranks below `rival_s`."""
         ...
 
 
@@ -86,6 +87,7 @@ class Comparison:
     layouts: Sequence[Replicas]
 
 
+@rare_collections()
 def compare(
     job: Job,
     cluster: Cluster,
@@ -166,11 +168,17 @@ class _Search:
         return _rank(solution) / codec_steps(job, coded_cuts(solution.plan))
 
     def try_whole_replicas(self, *, lossy: bool) -> None:
-        """Refine the promising ones. Each result is then planned as its run will plan it."""
+        """Refine the promising ones. Each result is then planned as its run will plan it.
+
+        Streamed deltas gain nothing from buckets or groups, so they are not simulated again for one of the `layouts`.
+        """
         attempts = self._attempts
         for shares in promising_shares(attempts, self.layouts) if self._refiner_of else ():
+            is_priced = any(each.depth == 1 and each.shares == shares for each in self.layouts)
             with suppress(UserError):
-                if (mixing := self._refiner(shares).refined(lossy=lossy, rival_s=_rank(self.best))) is not None:
+                refiner = self._refiner(shares)
+                mixing = refiner.refined(lossy=lossy, can_stream=not is_priced, rival_s=_rank(self.best))
+                if mixing is not None:
                     job = attempts.job.with_values({"mixing": mixing, "plan.whole_replicas": True})
                     self.best = min(self.best, whole_replicas(attempts.of(job)) or self.best, key=_rank)
 

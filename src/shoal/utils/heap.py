@@ -94,6 +94,17 @@ def retaining() -> Iterator[None]:
             libc.mallopt(parameter, value)
 
 
+@contextmanager
+def rare_collections() -> Iterator[None]:
+    """Collect garbage rarely. A search keeps millions of small objects, and every full collection visits them all."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(20_000, 10, 1_000)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
+
+
 def release() -> None:
     """Collect garbage, and return the free heap to the system."""
     gc.collect()

@@ -90,11 +90,11 @@ class Search:
         self._plans: dict[Policy, Plan] = {}
         self._factors: dict[Policy, float] = {}
 
-    def best(self, *, lossy: bool) -> Policy:
+    def best(self, *, lossy: bool, can_stream: bool = True) -> Policy:
         """The policy with the lowest `rank_s` that was found."""
         first, *others = self.buckets
         self.rank_s(Policy(RING, first))
-        policies = [Policy(method, first) for method in self.methods(lossy=lossy)]
+        policies = [Policy(method, first) for method in self.methods(lossy=lossy, can_stream=can_stream)]
         best = self._cheapest(Policy(RING, first), policies, slack=NEAR)
         summed = sorted((each for each in policies if each in self.step_s and _is_summed(each)), key=self.rank_s)
         near = [each for each in summed if self.rank_s(each) <= NEAR * self.rank_s(best)]
@@ -102,21 +102,21 @@ class Search:
         coded = [each for each in self.step_s if lossy and _is_divisible(each)]
         return self._cheapest(best, list(self._split(min(coded, key=self.rank_s)))) if coded else best
 
-    def refined(self, *, lossy: bool, rival_s: float) -> Mix | None:
+    def refined(self, *, lossy: bool, can_stream: bool, rival_s: float) -> Mix | None:
         """As `shoal.planners.joint.Refiner`. Its rivals are ranked without the CPU time of their messages."""
-        policies = [Policy(method, self.buckets[0]) for method in self.methods(lossy=lossy)]
+        policies = [Policy(method, self.buckets[0]) for method in self.methods(lossy=lossy, can_stream=can_stream)]
         if min(map(self._least_s, policies)) >= (1.0 - MARGIN) * rival_s:
             return None
-        best = self.best(lossy=lossy)
+        best = self.best(lossy=lossy, can_stream=can_stream)
         if self.step_s[best] * self._factor(best) >= (1.0 - MARGIN) * rival_s:
             return None
         return best.job(self._job).mixing
 
-    def methods(self, *, lossy: bool) -> list[Method]:
+    def methods(self, *, lossy: bool, can_stream: bool = True) -> list[Method]:
         """The methods that fit, the more exact ones first. The formulas choose the period of streamed deltas."""
         fixed = POLICY_OPTIONS["fastest" if lossy else "lossless"]
         allowed = [*methods_for(self._job, fixed, self._bounds.group, elastic=False)] if self.plan.blocks else [RING]
-        streamed = sorted((each for each in allowed if isinstance(each, Deltas)), key=self._formula_s)
+        streamed = sorted((each for each in allowed if can_stream and isinstance(each, Deltas)), key=self._formula_s)
         methods = [*(each for each in allowed if isinstance(each, Gradients)), *streamed[:1]]
         return sorted(filter(self._fits, methods), key=lambda each: each.margin)
 
