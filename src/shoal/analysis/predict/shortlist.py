@@ -92,7 +92,8 @@ def _as_written(job: Job, cluster: Cluster, plan: Plan, *, rehearse: bool) -> En
 
 
 def _simulated(policy: str, job: Job, cluster: Cluster, progress: Progress) -> Entry:
-    job = job.with_values({"mixing": Mix(policy=policy, bucket=job.mixing.bucket), "plan.objective": "time"})
+    mixing = Mix.model_validate({"policy": policy, "bucket": job.mixing.bucket})
+    job = job.with_values({"mixing": mixing, "plan.objective": "time"})
     fitted = planning.fit(with_policy(job, cluster, progress=progress), cluster)
     forecast = forecast_of(fitted.job, cluster, fitted.plan, Choice.of(fitted.job), "rehearsal")
     return _entry(policy, fitted.job, fitted.plan, forecast)
