@@ -104,12 +104,11 @@ def assign(reports: States, tuner: Tuner, *, steps: int, host: Peer) -> Assignme
     period = choice.period
     late = too_late(reports, tuner, lacking, period)
     catching_up = tuple(sorted(lacking - holders.caught_up - late))
-    sources = [peer for peer in choice.shares if peer not in holders.lacking]
     waiting = {*catching_up, *late}
     candidates = tuple(peer for peer in choice.shares if peer not in waiting) if waiting else ()
-    if candidates:
+    if candidates:  # none of them may stand by meanwhile, since the next snapshot would replace its base
         tuner = tuner.among(candidates).with_bandwidths(CATCH_UP_SHARE if catching_up else 1.0)
-        tuner = replace(tuner, holders=replace(tuner.holders, required=frozenset(sources)))
+        tuner = replace(tuner, holders=replace(tuner.holders, required=frozenset(candidates)))
         choice = tuner.choose()
     promoted = tuple(peer for peer in choice.shares if peer in holders.lacking and choice.period)
     streams_on = bool(choice.period) and holders.streaming
