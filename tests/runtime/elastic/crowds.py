@@ -59,10 +59,12 @@ class Crowd:
         members: with the host.
         seconds, steps: it is measured for at least so long, once the roles have settled.
         arrives: the host begins alone, and the friends come at once. Otherwise all begin together.
+        arrival_gap_s: instead, each comes so long after the one before.
         slow: the speed of the last friend, as a share of the others'.
         churn_s: at this interval a friend leaves, in turn by Ctrl-C and by a power cut. In between, another joins.
         stall_every_s: each member is suspended for `STALL_S` once in every such interval, at a random time.
         settings: overrides of the job.
+        faults: further ones.
     """
 
     members: int
@@ -70,11 +72,13 @@ class Crowd:
     seconds: float = 0.0
     steps: int = 10
     arrives: bool = False
+    arrival_gap_s: float = 0.0
     slow: float = 1.0
     churn_s: float = math.inf
     stall_every_s: float = math.inf
     seed: int = 0
     settings: tuple[str, ...] = ()
+    faults: tuple[Fault, ...] = ()
 
     @property
     def peers(self) -> list[Peer]:
@@ -296,8 +300,9 @@ def measure(crowd: Crowd) -> Measured:
     plan = plan_of(job)
     changes = _changes(crowd)
     cluster = cluster_of(crowd, crowd.members + len(changes))
-    faults = _stalls(crowd)
-    faults += [Arrive(peer, ARRIVAL_S) for peer in crowd.peers[1:] if crowd.arrives]
+    faults = [*_stalls(crowd), *crowd.faults]
+    if crowd.arrives:
+        faults += [Arrive(peer, ARRIVAL_S + k * crowd.arrival_gap_s) for k, peer in enumerate(crowd.peers[1:])]
     faults += [Arrive(joiner, at + crowd.churn_s / 2) for at, _, joiner in changes]
     faults += [Crash(leaver, at=at, silent=True) for at, leaver, _ in changes[1::2]]
     stops = {leaver: at for at, leaver, _ in changes[::2]}

@@ -22,10 +22,11 @@ from shoal.runtime.preparation.defaults import open_defaults
 pytestmark = pytest.mark.system
 
 FRIEND = "friend-1"
+NEWCOMER = MemberState(met=(0,) * crowds.BUCKETS)
 
 
-def decided(members, card="T4", *settings, uplinks=None, speeds=None, noise=0.0, seed=0, previous=None):
-    """`uplinks`, `speeds`: member → its own, as a share of the usual one."""
+def decided(members, card="T4", *settings, uplinks=None, speeds=None, noise=0.0, seed=0, previous=None, states=None):
+    """`uplinks`, `speeds`: member → its own, as a share of the usual one. `states`: member → what it holds."""
     job = crowds.job_of(Crowd(members=members, settings=settings))
     random = Random(seed)
     peers = sorted(device_names(members))
@@ -38,7 +39,7 @@ def decided(members, card="T4", *settings, uplinks=None, speeds=None, noise=0.0,
         sample_s = BATCH_S[card] / BATCH / (speeds or {}).get(peer, 1.0)
         cost = PassCost(sample_s=sample_s, least_s=LEAST_PASS_S, micro=BATCH)
         return MemberReport(
-            held=MemberState(met=(0,) * crowds.BUCKETS),
+            held=(states or {}).get(peer, NEWCOMER),
             compute=Compute(machine=peer, speed=noisy(cost.speed), pass_cost=cost, micro=BATCH),
             links=MemberLinks(near={other: (noisy(0.02), noisy(uplink)) for other in peers if other != peer}),
             wishes=Wishes(is_host=peer == HOST),
@@ -123,6 +124,26 @@ def test_chunks_follow_the_uplinks():
 def test_a_member_on_a_useless_link_is_left_out_of_a_large_group():
     choice = decided(17, uplinks={FRIEND: 0.01}).order.choice
     assert (len(choice.workers), FRIEND in choice.shares) == (16, False)
+
+
+def test_a_slow_link_is_named_only_for_a_member_that_would_otherwise_train():
+    uplinks = {FRIEND: 0.01, "friend-2": 0.01}
+    reason = decided(8, uplinks=uplinks, speeds={"friend-2": 0.01}).reason
+    assert f"no samples for {FRIEND}, since the others would wait for {FRIEND}'s uplink of 0.2 Mbit/s" in reason
+    assert "no samples for friend-2, since that would not make the run faster: friend-2 takes" in reason
+
+
+@pytest.mark.parametrize("members", [6, 25, 30])
+def test_a_member_that_has_received_the_model_keeps_it_while_the_next_one_receives_it(members):
+    """A further member may not pay while the snapshot takes half of the links."""
+    *holders, first, second = device_names(members)
+    received = replace(NEWCOMER, bases={"snapshot": 190}, snapshot="snapshot", received=1.0)
+    trained = replace(received, line="a", lines={"a": 0}, trunk="a", local=True, done=200, met=(180, 180), undoable=2)
+    states = dict.fromkeys(holders, trained)
+    before = decided(members, states=states)
+    assert before.order.catching_up == tuple(sorted((first, second)))
+    admission = decided(members, states=states | {first: received}, previous=before).order.admission
+    assert (admission.promoted, admission.receivers, admission.snapshot) == ((first,), (second,), "snapshot")
 
 
 @pytest.mark.parametrize("card", ["T4", pytest.param("4090", marks=pytest.mark.slow)])

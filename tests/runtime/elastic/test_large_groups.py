@@ -1,14 +1,19 @@
 """Small versions of benchmarks/large_groups.py, with headers and control messages charged to the uplinks."""
 
+import re
 from dataclasses import replace
 from statistics import median
 
 import pytest
 
-from runtime.elastic.crowds import ARRIVAL_S, HOST, UPLINK_BYTES_PER_S, Crowd, in_pair, measure
+from runtime.elastic.crowds import ARRIVAL_S, HOST, UPLINK_BYTES_PER_S, Crowd, in_pair, job_of, measure, plan_of
+from shoal.mixing.group_links import Sizes
 from shoal.runtime.elastic.links import wanted_links
 from shoal.runtime.elastic.monitor import HICCUP_S
+from shoal.runtime.elastic.replicas.bases import SNAPSHOT_CODEC
 from shoal.runtime.elastic.reports import MemberLinks
+from shoal.simulation.virtual.faults import Strain
+from shoal.simulation.virtual.wire import PACKET_BYTES, PACKET_OVERHEAD_BYTES
 
 pytestmark = pytest.mark.system
 
@@ -62,6 +67,33 @@ def test_friends_that_arrive_at_once_all_train(members):
     assert min(bandwidths) > 0.8 * UPLINK_BYTES_PER_S
     assert len(workers(run)) == members
     assert run.settled_s - ARRIVAL_S < 50 * members.bit_length()
+
+
+@SLOW
+def test_thirty_members_that_arrive_one_by_one_each_receive_the_model_about_once():
+    crowd = Crowd(members=30, arrives=True, arrival_gap_s=10.0, seconds=20.0)
+    run = measure(crowd)
+    assert run.settled_s < 400
+    assert not run.later_epochs
+    assert len(workers(run)) >= crowd.members - 1
+    snapshot_bytes = Sizes(plan_of(job_of(crowd)).blocks).total(SNAPSHOT_CODEC)
+    sent_bytes = sum(kinds["snapshot"] for kinds in run.uploads_before.values())
+    payload_bytes = sent_bytes * PACKET_BYTES / (PACKET_BYTES + PACKET_OVERHEAD_BYTES)
+    assert payload_bytes <= 1.2 * snapshot_bytes * (len(workers(run)) - 1)
+
+
+@pytest.mark.parametrize(("kind", "mbit_per_s"), [("uplink", 0.14), ("downlink", 0.28)])
+def test_the_note_for_a_member_that_stands_by_for_its_link_names_that_link(kind, mbit_per_s):
+    """Its seven paths together fall to 1 or 2 Mbit/s."""
+    crowd = Crowd(members=8, seconds=110.0)
+    slow = crowd.peers[3]
+    links = {(slow, peer) if kind == "uplink" else (peer, slow) for peer in crowd.peers if peer != slow}
+    strain = Strain(links=frozenset(links), at=40.0, seconds=1e6, bandwidth=mbit_per_s * 1e6 / 8)
+    run = measure(replace(crowd, faults=(strain,)))
+    assert slow not in workers(run)
+    _, note = run.notes[-1]
+    (named,) = re.findall(rf"{slow}, since the others would wait for {slow}'s {kind} of (\S+) Mbit", note)
+    assert float(named) == pytest.approx(mbit_per_s, rel=0.2)
 
 
 @pytest.mark.parametrize("crowd", [FOUR, pytest.param(SIXTEEN, marks=SLOW)], ids=["four", "sixteen"])

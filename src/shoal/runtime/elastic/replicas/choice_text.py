@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import permutations
+from statistics import median
 
 from shoal.core.world import Peer
 from shoal.mixing.explanation import explanation
@@ -18,6 +20,8 @@ from shoal.utils.text import MOST_NAMES, clock, names, plural
 
 ONE_SIDED = 2.0
 """A link is slow in only one direction if the other is this many times as fast."""
+SLOW = 2.0
+"""A link is slow if the workers' usual one is this many times as fast."""
 FREE_LINKS = 1000.0
 LOSS_OF_MORE = ", and a larger batch would need more of them for the same loss"
 
@@ -32,7 +36,12 @@ def describe(tuner: Tuner, choice: Choice) -> str:
         parts.append(f"samples per step follow measured speed: {_shares(shares)}")
     if waiting := sorted(tuner.without_data - shares.keys()):
         parts.append(f"no samples for {names(waiting)} until the first shards of the corpus have arrived there")
-    if idle := [peer for peer in tuner.speeds if peer not in shares and peer not in waiting]:
+    idle = [peer for peer in tuner.speeds if peer not in shares and peer not in waiting]
+    if slow_links := _links_that_exclude(tuner, choice, idle):
+        first, *others = slow_links.values()
+        link = f"links such as {first}" if others else first
+        parts.append(f"no samples for {names(slow_links)}, since the others would wait for {link}")
+    if idle := [peer for peer in idle if peer not in slow_links]:
         reason = _idle_reason(tuner, choice, max(idle, key=tuner.speed_of))
         parts.append(f"no samples for {names(idle)}, since that would not make the run faster: {reason}")
     return "; ".join(parts)
@@ -44,6 +53,32 @@ def _shares(shares: Mapping[Peer, int]) -> str:
         return ", ".join(f"{peer} {share}" for peer, share in shares.items())
     least, *_, most = sorted(shares, key=lambda peer: shares[peer])
     return f"from {shares[least]} for {least} to {shares[most]} for {most}, among {len(shares)} workers"
+
+
+def _links_that_exclude(tuner: Tuner, choice: Choice, idle: Sequence[Peer]) -> dict[Peer, str]:
+    """Each `idle` member that would train if its uplink or downlink were like the workers' → a name for that link.
+
+    In a large group only two senders measure a member's downlink, so two slow incoming links are taken to show it.
+    """
+    workers = choice.workers
+    if not idle or len(workers) < 2:
+        return {}
+    usual = median(tuner.links[sender][receiver][1] for sender, receiver in permutations(workers, 2))
+    slow_links = {}
+    for peer in idle:
+        uplink = max(tuner.links[peer][worker][1] for worker in workers)
+        _, downlink, *_ = sorted(tuner.links[worker][peer][1] for worker in workers)
+        if SLOW * min(uplink, downlink) < usual:
+            kind = "uplink" if uplink <= downlink else "downlink"
+            slow_links[peer] = f"{_owner(tuner, peer)} {kind} of {_mbit_per_s(min(uplink, downlink))}"
+    if not slow_links:
+        return {}
+    links = {sender: dict(near) for sender, near in tuner.links.items()}
+    for sender, receiver in permutations(tuner.speeds, 2):
+        if sender in slow_links or receiver in slow_links:
+            links[sender][receiver] = links[sender][receiver][0], usual
+    hired = replace(tuner, links=links, present=None).choose().workers
+    return {peer: name for peer, name in slow_links.items() if peer in hired}
 
 
 def _idle_reason(tuner: Tuner, choice: Choice, idle: Peer) -> str:
@@ -80,12 +115,16 @@ def _slow_link(tuner: Tuner, workers: Sequence[Peer], idle: Peer) -> str:
     """What keeps `idle` from working with `workers`. If only one direction is slow, that is its sender's uplink."""
     outgoing = max(tuner.links[idle][peer][1] for peer in workers)
     incoming = max(tuner.links[peer][idle][1] for peer in workers)
-    speed = f"{8e-6 * min(outgoing, incoming):.3g} Mbit/s"
+    speed = _mbit_per_s(min(outgoing, incoming))
     if ONE_SIDED * outgoing < incoming:
         return f"{_owner(tuner, idle)} uplink of {speed}"
     if ONE_SIDED * incoming < outgoing and len(workers) == 1:
         return f"{_owner(tuner, workers[0])} uplink of {speed}"
     return f"its link of {speed}"
+
+
+def _mbit_per_s(bytes_per_s: float) -> str:
+    return f"{8e-6 * bytes_per_s:.3g} Mbit/s"
 
 
 def _owner(tuner: Tuner, peer: Peer) -> str:

@@ -37,6 +37,8 @@ SPARE = 1.01
 LOST_STEPS = 4
 LOST_SHARE = 0.02
 """The most steps, or the largest share of the run, that a change of roles may take from the model."""
+SLOW_PATH = 2.0
+"""If a link is so many times slower than most, all members but one of its ends are among the candidates."""
 FREE_S = 2.0
 """Transfers before the first step may take this long without affecting the choice."""
 
@@ -169,7 +171,14 @@ class Tuner(StepTimes):
         if friends:
             orders += [[peer for peer in by_standing if peer != host], friends]
             orders += self.link_orders(friends, friends[0])
-        return orders
+        return orders + [[peer for peer in by_standing if peer != end] for end in self._slow_path(by_standing)]
+
+    def _slow_path(self, peers: Sequence[Peer]) -> list[Peer]:
+        """The two ends of the slowest link among `peers`, if that is clearly slower than most."""
+        bandwidths = {ends: self.link(*ends)[1] for ends in permutations(peers, 2)}
+        if len(peers) < SMALLEST_GROUP or SLOW_PATH * min(bandwidths.values()) > median(bandwidths.values()):
+            return []
+        return [*min(bandwidths, key=lambda ends: bandwidths[ends])]
 
     def _strides(self, workers: Sequence[Peer]) -> list[float]:
         """Those that give `workers` equal shares, and the whole ones, which members of unequal speeds can divide."""
