@@ -51,22 +51,20 @@ from itertools import groupby
 from pathlib import Path
 from unittest.mock import patch
 
-import numpy as np
 import psutil
 import tokenizers
 import torch
 
 from shoal import data
-from shoal.data.shards import ShardedCorpus, surveying
-from shoal.data.shards.readers import pieces_of
-from shoal.data.text import Windows
+from shoal.data.block_leases import BlockOrder, with_block_leases
+from shoal.data.shards import Index, ShardedCorpus, surveying
 from shoal.models.gpt import GPT
 from shoal.models.losses import next_token
 from shoal.utils.text import aligned
 
 PACKAGES = Path(sysconfig.get_path("purelib"))
 FILE_BYTES = 20 * 10**6
-SEEDS = (0, 1, 2)
+SEEDS = range(12)
 BATCH = 32
 WINDOW = 64
 
@@ -147,7 +145,7 @@ def estimates(folder: Path) -> Iterator[list[str]]:
     yield [str(len(counts)), f"{1 - trained / sum(counts):.2%}", f"{1 - trained / (index.windows * 1024):.2%}"]
 
 
-def held_out_loss(corpus: ShardedCorpus, windows: data.Dataset, ids: Sequence[int], seed: int) -> float:
+def held_out_loss(corpus: ShardedCorpus, ids: Sequence[int], seed: int) -> float:
     """The loss after one pass over `ids`, with AdamW and a rate that falls to a tenth."""
     torch.manual_seed(seed)
     model = GPT(sequence=WINDOW, layers=2, width=48, heads=2)
@@ -155,7 +153,7 @@ def held_out_loss(corpus: ShardedCorpus, windows: data.Dataset, ids: Sequence[in
     steps = len(ids) // BATCH
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda t: min((t + 1) / 20, 1 - 0.9 * t / steps))
     for step in range(steps):
-        total, count = next_token(model, windows.batch(ids[step * BATCH : (step + 1) * BATCH]))[:2]
+        total, count = next_token(model, corpus.train.batch(ids[step * BATCH : (step + 1) * BATCH]))[:2]
         (total / count).backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
@@ -166,6 +164,16 @@ def held_out_loss(corpus: ShardedCorpus, windows: data.Dataset, ids: Sequence[in
     return float(total / count)
 
 
+def leased_ids(index: Index, seed: int, members: int) -> list[int]:
+    """The windows of one pass by so many equal members, step by step."""
+    order = BlockOrder(index, seed, BATCH, index.windows // BATCH)
+    shares = {f"member-{number}": BATCH // members for number in range(members)}
+    drawn = data.Drawn(leases=data.Leases(), since=0, shares=((0, shares),))
+    drawn = with_block_leases(drawn, order, {}, range(len(index.blocks)))
+    spans = (span for step in range(order.steps) for member in shares for span in drawn.spans(step, member))
+    return [sample for span in spans for sample in index.ids_at(seed, *span, leased=True)]
+
+
 def mixing(folder: Path) -> Iterator[list[str]]:
     packages = groupby(sources(), key=lambda path: path.relative_to(PACKAGES).parts[0])
     texts = [text for _, paths in packages if len(text := text_of(list(paths), 32_000)) == 32_000]
@@ -173,23 +181,20 @@ def mixing(folder: Path) -> Iterator[list[str]]:
         (folder / "text" / f"{number:03}.txt").write_bytes(text)
     with patch.multiple(surveying, SMALL_BYTES=0, shard_bytes=lambda total_bytes: 2048):
         corpus = load(folder, "bytes", WINDOW)
-    train = corpus.train
-    count = len(train)
-    parts = [part for shard in corpus.index.shards[:-1] for part in shard.parts]
-    parts.sort(key=lambda part: (part.file, part.place["range"]))
-    pieces = [bytes(piece.content) for part in parts for piece in pieces_of(part, corpus.index.reading)]
-    whole = Windows(np.frombuffer(b"".join(pieces), np.uint8), WINDOW)
-    orders: dict[str, Callable[[int], tuple[data.Dataset, Sequence[int]]]] = {
-        "a full shuffle": lambda seed: (train, data.step_samples(seed, 0, samples=count, size=count)),
-        "a full shuffle of uncut text": lambda seed: (whole, data.samples_of(whole, seed, 0, size=count)),
-        "an elastic run of one member": lambda seed: (train, corpus.index.ids_at(seed, 0, count, leased=True)),
-        "a fixed run": lambda seed: (train, data.samples_of(train, seed, 0, size=count)),
+    count = len(corpus.train)
+    orders: dict[str, Callable[[int], Sequence[int]]] = {
+        "a full shuffle": lambda seed: data.step_samples(seed, 0, samples=count, size=count),
+        "a fixed run": lambda seed: data.samples_of(corpus.train, seed, 0, size=count),
+        "a hosted run of one member": lambda seed: leased_ids(corpus.index, seed, members=1),
+        "a hosted run of four": lambda seed: leased_ids(corpus.index, seed, members=4),
     }
-    losses = {name: [held_out_loss(corpus, *order(seed), seed) for seed in SEEDS] for name, order in orders.items()}
-    yield ["order", "held-out loss by seed", "mean, against a full shuffle"]
+    losses = {name: [held_out_loss(corpus, order(seed), seed) for seed in SEEDS] for name, order in orders.items()}
+    shuffled = losses["a full shuffle"]
+    yield ["order", "mean held-out loss", "against a full shuffle", "standard error"]
     for name, values in losses.items():
-        ratio = statistics.mean(values) / statistics.mean(losses["a full shuffle"])
-        yield [name, " ".join(f"{value:.4f}" for value in values), f"{ratio - 1:+.2%}"]
+        excesses = [(value - base) / statistics.mean(shuffled) for value, base in zip(values, shuffled, strict=True)]
+        error = statistics.stdev(excesses) / len(SEEDS) ** 0.5
+        yield [name, f"{statistics.mean(values):.4f}", f"{statistics.mean(excesses):+.2%}", f"{error:.2%}"]
 
 
 def main() -> None:
