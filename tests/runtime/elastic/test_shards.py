@@ -219,6 +219,16 @@ def test_a_stopped_group_resumes_and_trains_on_every_sample_once(tmp_path: Path)
     assert members.exported(B)[materials.MARKS].all()
 
 
+def test_the_work_that_a_crash_has_cost_is_made_up_for_within_the_pass(tmp_path: Path) -> None:
+    members = members_of(tmp_path, 'mixing={name="adaptive", period=4}')
+    session = members.run((A, B, C), Crash(C, step=10))
+
+    assert session.outcomes[A].again > 0
+    assert session.outcomes[A].step == STEPS
+    members.check_exports([A, B])
+    assert members.exported(A)[materials.MARKS].all()
+
+
 def test_friends_save_and_wait_although_the_end_of_an_epoch_takes_a_step_back(tmp_path: Path) -> None:
     """With late gradients they could otherwise repeat their last step for ever."""
     partial = {peer: VirtualShardCache(SMALL) for peer in (A, B)}
