@@ -1,6 +1,6 @@
 """What a large corpus costs before the first step, and what training on it block by block costs in loss.
 
-    python benchmarks/large_corpus.py [start] [estimates] [mixing]        about ten minutes, and 2 GB of disk; Linux
+    python benchmarks/large_corpus.py [start] [estimates] [mixing]        about half an hour, and 2 GB of disk; Linux
 
 The text is the Python source of the installed packages, in the order of its paths, and so sorted by topic.
 
@@ -13,7 +13,8 @@ third by Chinese ones, with a tokenizer that was trained on the source alone. Al
 their windows.
 
 mixing: a miniature with shards of 2 kB, so that 2 MB have 40 blocks, about as many as 200 MB. It takes equal parts of
-64 packages. A GPT of two layers makes one pass in each order, with three seeds.
+64 packages. A GPT of two layers makes one pass in each order, with twelve seeds. A hosted run has the order of its
+leases, with equal members and exact gradients.
 
 Measured on a shared machine with two cores:
 
@@ -23,15 +24,13 @@ Measured on a shared machine with two cores:
 
     Of 14 blocks, 0.04 % of the tokens were skipped, and 1.01 % of the targets were masked.
 
-    order                           held-out loss by seed    mean, against a full shuffle
-    a full shuffle                  1.7884 1.7664 1.7673
-    a full shuffle of uncut text    1.7673 1.7889 1.7575     -0.2 %
-    a fixed run                     1.7612 1.7661 1.8050     +0.2 %
-    an elastic run of one member    1.7846 1.7889 1.8186     +1.3 %
+    order                         seeds    against a full shuffle    standard error
+    a fixed run                   0-2      +0.2 %                    1.1 %
+    a hosted run of one member    0-3      +0.4 %                    0.6 %
+    a hosted run of four          0-3      +0.2 %                    0.6 %
 
-The seeds differ by about 1 %, so these differences are uncertain by nearly as much. An elastic run of several members
-mixes as many blocks as it has members; that was not measured. With shards of contiguous text and one block at a time,
-the loss was 6 % higher than in a full shuffle.
+Only these seeds have been run, and they do not rule out a cost of over 1 %: a full shuffle's own held-out loss ranges
+from 1.72 to 1.79. With seeds 0-2, one block at a time cost 1.3 %, and 6 % if its shards were contiguous text.
 """
 
 from __future__ import annotations
