@@ -12,9 +12,17 @@ from mixing.harness import Setting
 from mixing.test_timing import time_only
 from shoal.core.state import make_blocks, plan_blocks
 from shoal.core.world import Owners
-from shoal.mixing import _flattening, adaptive
+from shoal.mixing import adaptive
 from shoal.mixing._flat import FlatRange
-from shoal.mixing._flattening import Tiles, flattened, flops_per_element, tiles_of
+from shoal.mixing._flattening import (
+    FLOPS_SHARE,
+    LONGEST_SIDE,
+    Tiles,
+    flattened,
+    flops_per_element,
+    longest_side,
+    tiles_of,
+)
 
 CPU = torch.device("cpu")
 
@@ -58,7 +66,7 @@ def test_only_hidden_matrices_change():
     blocks = buckets_of(model)
     before = {name: p.detach().clone() for name, p in model.named_parameters()}
     values = torch.cat([block.x.detach() for block in blocks])
-    Tiles(whole(blocks)).flatten(values, CPU)
+    Tiles(whole(blocks), LONGEST_SIDE).flatten(values, CPU)
     for block, part in zip(blocks, whole(blocks).split(values), strict=True):
         block.step(part, 0.0)
     for name, p in model.named_parameters():
@@ -66,8 +74,7 @@ def test_only_hidden_matrices_change():
         torch.testing.assert_close(p.detach(), flattened(before[name][None])[0] if is_hidden else before[name])
 
 
-def test_the_tiles_of_any_chunk_are_its_whole_rows_of_hidden_matrices(monkeypatch):
-    monkeypatch.setattr(_flattening, "LONGEST_SIDE", 8)
+def test_the_tiles_of_any_chunk_are_its_whole_rows_of_hidden_matrices():
     blocks = buckets_of(language_model())
     matrices = []
     offset = 0
@@ -82,7 +89,7 @@ def test_the_tiles_of_any_chunk_are_its_whole_rows_of_hidden_matrices(monkeypatc
             begins = [first + row * columns for row in range(rows)]
             inside = [(begin, columns) for begin in begins if start <= begin <= stop - columns]
             expected += inside if len(inside) > 1 else []
-        tiles = [*tiles_of(FlatRange(blocks, start, stop, torch.float32))]
+        tiles = [*tiles_of(FlatRange(blocks, start, stop, torch.float32), 8)]
         found = [(start + first + row * columns, columns) for first, rows, columns in tiles for row in range(rows)]
         assert found == expected
         assert all(min(rows, columns) <= 8 for _, rows, columns in tiles)
@@ -93,9 +100,18 @@ def test_the_modelled_flops_are_those_of_whole_matrices():
     blocks = buckets_of(model)
     chunk = whole(blocks)
     with FlopCounterMode(display=False) as counter:
-        Tiles(chunk).flatten(torch.randn(chunk.numel), CPU)
+        Tiles(chunk, LONGEST_SIDE).flatten(torch.randn(chunk.numel), CPU)
     modelled = flops_per_element(block.spec for block in blocks) * chunk.numel
     assert modelled == pytest.approx(counter.get_total_flops(), rel=0.02)
+
+
+@pytest.mark.parametrize("tokens", [2_000, 10_000])
+def test_small_batches_get_tiles_that_cost_a_small_share_of_their_passes(tokens):
+    blocks = buckets_of(nn.Sequential(nn.Linear(256, 256, bias=False), nn.Linear(256, 1, bias=False)))
+    chunk = whole(blocks)
+    with FlopCounterMode(display=False) as counter:
+        Tiles(chunk, longest_side(6 * tokens)).flatten(torch.randn(chunk.numel), CPU)
+    assert 0.5 < counter.get_total_flops() / (FLOPS_SHARE * 6 * tokens * chunk.numel) <= 1
 
 
 def test_an_owners_steps_do_not_wait_for_its_outer_step():

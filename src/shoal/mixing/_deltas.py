@@ -77,7 +77,7 @@ class StreamedDeltas(BaseMixing):
         self._period = period
         self._numel = sum(block.numel for block in self.blocks)
         self._dtype = dtype_of(self.blocks)
-        self._outer_step = OuterStep(context, momentum)
+        self._outer_step = OuterStep(context, momentum, period)
         self.bounds = Bounds(self.guard, period)
         is_group = len(heads) > 2
         has_owners = hops == 2 and (is_group or momentum > 0)

@@ -25,18 +25,21 @@ from shoal.utils.torch_private import copy_each, zero_each
 
 GAIN = 2.0
 """The singular values become this multiple of their root mean square. The signs of an update keep 2 / π of that."""
+LEAST_SIDE = 16
 LONGEST_SIDE = 1024
-"""The limit of a tile's shorter side, to which the FLOPs per element are proportional."""
+"""The range of the limit on a tile's shorter side, to which the FLOPs per element are proportional."""
+FLOPS_SHARE = 0.05
+"""Of the FLOPs of the members' passes. Where batches are small, as on CPUs, smaller tiles keep flattening below it."""
 TINY = 1e-30
 
 
 class Tiles:
-    """The tiles of a chunk. The methods change a vector of that chunk in place."""
+    """The tiles of a chunk, for a `longest_side`. The methods change a vector of that chunk in place."""
 
-    def __init__(self, chunk: FlatRange) -> None:
+    def __init__(self, chunk: FlatRange, side: int) -> None:
         self._starts: dict[tuple[int, int], list[int]] = defaultdict(list)
         """Rows and columns → the first element of each tile with that shape."""
-        for start, rows, columns in tiles_of(chunk):
+        for start, rows, columns in tiles_of(chunk, side):
             self._starts[rows, columns].append(start)
 
     def flatten(self, values: Tensor, device: torch.device) -> None:
@@ -54,7 +57,13 @@ class Tiles:
             yield [values[start : start + rows * columns].view(rows, columns) for start in starts]
 
 
-def tiles_of(chunk: FlatRange) -> Iterator[tuple[int, int, int]]:
+def longest_side(pass_flops: float) -> int:
+    """The limit of a tile's shorter side, if the passes of a period take `pass_flops` for each parameter."""
+    affordable = FLOPS_SHARE * pass_flops / (6 * ITERATIONS)
+    return int(min(max(affordable, LEAST_SIDE), LONGEST_SIDE))
+
+
+def tiles_of(chunk: FlatRange, side: int) -> Iterator[tuple[int, int, int]]:
     """The first element, the rows and the columns of each tile of `chunk`."""
     offset = 0
     for block, cut in chunk.cuts.items():
@@ -63,7 +72,7 @@ def tiles_of(chunk: FlatRange) -> Iterator[tuple[int, int, int]]:
             count = min(rows, (cut.stop - start) // columns) - first
             if count < 2:
                 continue
-            parts = -(-count // LONGEST_SIDE) if columns > LONGEST_SIDE else 1
+            parts = -(-count // side) if columns > side else 1
             for begin, end in pairwise(first + count * k // parts for k in range(parts + 1)):
                 yield offset + start - cut.start + begin * columns, end - begin, columns
         offset += cut.stop - cut.start
@@ -82,7 +91,7 @@ def flattened(tiles: Tensor) -> Tensor:
     return x * (GAIN * norms / _norms(x))
 
 
-def flops_per_element(specs: Iterable[BlockSpec]) -> float:
+def flops_per_element(specs: Iterable[BlockSpec], side: int = LONGEST_SIDE) -> float:
     """Of flattening these buckets, at most: it counts every matrix as hidden, and every tile as large as it can be."""
     flops = 0.0
     numel = 0
@@ -90,7 +99,7 @@ def flops_per_element(specs: Iterable[BlockSpec]) -> float:
         numel += piece.numel
         if len(piece.shape) > 1 and piece.numel:
             sides = piece.shape[0], piece.numel // piece.shape[0]
-            short = min(*sides, LONGEST_SIDE)
+            short = min(*sides, side)
             flops += piece.numel * ITERATIONS * short * (4 + 2 * short / max(sides))
     return flops / max(1, numel)
 

@@ -27,7 +27,7 @@ from torch import Tensor
 from shoal.core.state import Block
 from shoal.mixing._delta_messages import decode, encode, magnitudes_of
 from shoal.mixing._flat import FlatRange
-from shoal.mixing._flattening import Tiles, flops_per_element
+from shoal.mixing._flattening import Tiles, flops_per_element, longest_side
 from shoal.mixing._protocol import Context
 from shoal.mixing.agreed import AGREED
 from shoal.utils.finite import finite
@@ -42,14 +42,16 @@ class OuterStep:
     `take` uses no state of the buckets, so it may run while they change.
     """
 
-    def __init__(self, context: Context, momentum: float) -> None:
+    def __init__(self, context: Context, momentum: float, period: int) -> None:
         self._momentum = momentum
         self._device = context.world.device
         self._flattens = context.flattens and momentum > 0
         self._lead = momentum if self._flattens else 0.0
         self._estimate_rate = 1 / (1 + momentum) if self._flattens else 1 - momentum
         """Without a lead the estimate may lag, and then has less of the signs' noise."""
-        self.flops_per_element = flops_per_element(block.spec for block in context.blocks) if self._flattens else 0.0
+        self._side = longest_side(period * context.pass_flops)
+        specs = [block.spec for block in context.blocks]
+        self.flops_per_element = flops_per_element(specs, self._side) if self._flattens else 0.0
         self._velocities: dict[int, Tensor] = {}
         self._residuals: dict[int, Tensor] = {}
         """The first element of an own chunk → its exact v, and its residual."""
@@ -73,7 +75,7 @@ class OuterStep:
     def take(self, t: int, chunk: FlatRange, mean: Tensor) -> Tensor:
         """The rows of the owner's update in round `t`. `mean` is overwritten."""
         velocity = None
-        tiles = Tiles(chunk) if self._flattens and self._has_momentum(t) else None
+        tiles = Tiles(chunk, self._side) if self._flattens and self._has_momentum(t) else None
         if tiles is not None:
             tiles.flatten(mean, self._device)
         if self._has_momentum(t):

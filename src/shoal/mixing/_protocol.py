@@ -7,6 +7,7 @@ await mixing.end(t)
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
@@ -106,6 +107,7 @@ class Context:
         machines: worker → the number of its machine, where an elastic run knows it.
         loaded: this worker's model and data; None in the wrapper and in timing mode.
         flattens: the job's ``optimizer.outer_step`` is "flattened".
+        pass_flops: the FLOPs of all workers' passes in a step, for each trained parameter.
     """
 
     world: World
@@ -121,6 +123,7 @@ class Context:
     machines: Mapping[Peer, int] = field(default_factory=dict[Peer, int])
     loaded: LoadedJob | None = None
     flattens: bool = False
+    pass_flops: float = math.inf
 
 
 class Mixing(Protocol):

@@ -40,7 +40,7 @@ class Sizes:
 
     @cached_property
     def flattening_flops(self) -> float:
-        """Of one outer step on all buckets."""
+        """Of one outer step on all buckets, with the largest tiles."""
         return flops_per_element(self.blocks) * self.numel
 
     def total(self, codec: str) -> int:

@@ -15,6 +15,7 @@ from typing import Any
 from shoal.core.world import Peer
 from shoal.mixing._delta_messages import SIGNS
 from shoal.mixing._delta_owners import overlap_of, turns_of
+from shoal.mixing._flattening import FLOPS_SHARE
 from shoal.mixing._lookups import lookup_bytes, sends_head_early
 from shoal.mixing._spares import window_of
 from shoal.mixing.agreed import OVERLAP
@@ -265,7 +266,8 @@ class Deltas(Method):
         if not self.momentum:
             return 0.0
         share = max(self.owners.values()) / sum(self.owners.values()) if self.owners else 1 / group.network.heads.count
-        return share * group.sizes.flattening_flops / self.period * group.network.flop_s
+        largest_tiles_s = group.sizes.flattening_flops / self.period * group.network.flop_s
+        return share * min(largest_tiles_s, FLOPS_SHARE * group.compute_s * group.network.heads.count)
 
     def _is_chunked(self, machines: int) -> bool:
         return self.hops == 2 and (machines >= SMALLEST_GROUP or self.momentum > 0)

@@ -162,7 +162,7 @@ def test_the_owners_outer_step_is_priced():
     matrix = BlockSpec(
         name="w", slices=(ParamSlice(name="w", shape=(512, 512), dtype="float32"),), decay=False, ready=1
     )
-    costs = Costs(forward_flops=1e9, backward_flops=2e9)
+    costs = Costs(forward_flops=1e10, backward_flops=2e10)
     peers = sorted(device_names(4))
     times = Tuner(
         fixed={},
@@ -173,4 +173,4 @@ def test_the_owners_outer_step_is_priced():
     )
     group = times.group(dict.fromkeys(peers, BATCH // 4))
     flops = 5 * 3 * 2 * 512**3  # five iterations of three products
-    assert step_s(0.5) - step_s(0.0) == pytest.approx(flops / 4 / 3e9)
+    assert step_s(0.5) - step_s(0.0) == pytest.approx(flops / 4 / 3e10)

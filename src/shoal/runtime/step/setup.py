@@ -300,6 +300,13 @@ def mixing_options(job: Job, sync: Sync) -> BaseModel | None:
     return registry.options("mixing", with_options(sync.mixing, EARLIER))
 
 
+def _pass_flops(plan: Plan) -> float:
+    """`Context.pass_flops`."""
+    samples = sum(route.share for route in plan.routes)
+    parameters = sum(piece.numel for spec in plan.blocks for piece in spec.slices)
+    return samples * (plan.costs.forward_flops + plan.costs.backward_flops) / max(1, parameters)
+
+
 def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate, loaded: LoadedJob | None) -> Mixing:
     """The synchronisation algorithm for all buckets, or one for each parameter group."""
     parts: list[tuple[str, Mixing, Sequence[Block]]] = []
@@ -318,6 +325,7 @@ def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate,
             machines=plan.island if world.open else {},  # adaptive sends one update per machine
             loaded=loaded,
             flattens=job.optimizer.outer_step == "flattened",
+            pass_flops=_pass_flops(plan),
         )
         parts.append((name, registry.strategy("mixing", name)(context), context.blocks))
     return parts[0][1] if len(parts) == 1 else Groups(parts)
