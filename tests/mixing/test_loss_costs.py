@@ -9,7 +9,7 @@ from shoal.mixing import loss_costs
 from shoal.mixing.group_rule import SMALLEST_GROUP, outer_momentum
 from shoal.mixing.loss_costs import steps_per_exact_step, unmeasured
 from shoal.mixing.loss_table import DeltaRun, measured
-from shoal.mixing.prices import PERIODS
+from shoal.mixing.prices import LONG_PERIODS, PERIODS
 
 
 def arguments(run: DeltaRun):
@@ -52,7 +52,8 @@ def test_eight_members_without_momentum_are_predicted_within_a_fifth():
 
 @pytest.mark.parametrize(("all_weights", "steps"), list(product((False, True), (16, 300, 100_000))))
 @pytest.mark.parametrize(
-    ("key", "values"), [("period", PERIODS), ("members", (2, 3, 4, 8, 16, 32, 64, 256)), ("stride", (1, 2, 4, 16))]
+    ("key", "values"),
+    [("period", PERIODS + LONG_PERIODS), ("members", (2, 3, 4, 8, 16, 32, 64, 256)), ("stride", (1, 2, 4, 16))],
 )
 def test_the_price_rises_with_the_period_the_members_and_the_batch(all_weights, steps, key, values):
     """The search for a method relies on this."""

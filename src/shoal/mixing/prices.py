@@ -27,8 +27,10 @@ from shoal.utils.text import plural
 ADAPTIVE = "adaptive"
 POLICY_OPTIONS: Mapping[str | None, Mapping[str, Any]] = {"lossless": {"codec": "none", "late": False}, "fastest": {}}
 """``mixing.policy`` → the options that it fixes."""
-PERIODS = (1, 2, 3, 4, 5, 6, 7, 8, 10, 12, 14, 16, 20, 24, 28, 32)
-"""Those that are tried. The loss has not been measured with longer ones."""
+PERIODS = (*range(1, 17), 18, 20, 22, 24, 28, 32)
+LONG_PERIODS = (40, 48, 56, 64, 80, 96, 112, 128)
+FEWEST_ROUNDS = 32
+"""The periods that are tried, and those that a group with outer momentum also tries if they leave it so many rounds."""
 LOSSY_MARGIN = 1.03
 LOCAL_MARGIN = 1.1
 """The gains for which exact gradients, and equal replicas, are given up."""
@@ -324,7 +326,10 @@ def _streamed(fixed: Mapping[str, Any], group: Group, steps: float | None) -> It
     is_large = heads.count >= SMALLEST_GROUP and hops == 2
     owners = fixed.get("owners", heads.owners if is_large else {})
     members = len(group.shares)
-    for period in [fixed["period"]] if fixed.get("period") else PERIODS:
+    periods = [*PERIODS]
+    if is_large and steps is not None:
+        periods += [period for period in LONG_PERIODS if steps / group.stride / period >= FEWEST_ROUNDS]
+    for period in [fixed["period"]] if fixed.get("period") else periods:
         momentum = 0.0
         if is_large and steps is not None:
             momentum = outer_momentum(members=members, period=period, rounds=steps / group.stride / period)

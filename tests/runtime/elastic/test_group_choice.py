@@ -174,3 +174,15 @@ def test_the_owners_outer_step_is_priced():
     group = times.group(dict.fromkeys(peers, BATCH // 4))
     flops = 5 * 3 * 2 * 512**3  # five iterations of three products
     assert step_s(0.5) - step_s(0.0) == pytest.approx(flops / 4 / 3e10)
+
+    assert step_s(0.5) - step_s(0.0) == pytest.approx(flops / 4 / 3e9)
+
+
+def test_32_fast_cards_all_train_with_a_long_period_if_the_run_has_enough_rounds_for_it():
+    uplinks = dict.fromkeys(device_names(32), 0.2)
+    long = decided(32, "4090", "run.steps=200000", uplinks=uplinks).order.choice
+    assert len(long.workers) == 32
+    assert long.options["period"] > 32
+    assert long.step_s < 1.1 * long.compute_s
+    short = decided(32, "4090", "run.steps=1000", uplinks=uplinks).order.choice
+    assert short.options.get("period", 0) <= 32
