@@ -92,8 +92,10 @@ def _delta_steps(period: int, momentum: float, members: float, steps: float, str
 
 def _batch_steps(run: DeltaRun) -> float:
     """The cost of the larger batch alone. The samples for a given loss grow as 1 + batch / critical batch, and the
-    critical batch grows with the root of the run's length."""
-    critical_stride = _critical_stride_of_one_step(run.all_weights) * sqrt(run.steps)
+    critical batch grows with the root of the run's length. Beyond `LONG_STEPS`, a job with all weights is taken to
+    have a batch that has grown likewise, as the recipe of pretraining has."""
+    steps = min(run.steps, LONG_STEPS) if run.all_weights else run.steps
+    critical_stride = _critical_stride_of_one_step(run.all_weights) * sqrt(steps)
     return 1 + (run.stride - 1) / (1 + critical_stride)
 
 
@@ -115,7 +117,8 @@ def _causes(run: DeltaRun) -> list[float]:
     own = [*sizes, *(length * each for each in in_long_runs)]
     unused = [0.0] * len(own)
     lags = [_doublings(knot / _delayed_rounds(run)) for knot in ROUND_KNOTS]
-    shared = [*lags, *(size * each for each in lags), sizes[0] * _missing_momentum(run)]
+    group_lags = [weight * each for weight in (sqrt(sizes[1]), length * size) for each in lags]
+    shared = [*lags, *group_lags, sizes[0] * _missing_momentum(run)]
     return [*own, *unused, *shared] if run.all_weights else [*unused, *own, *shared]
 
 

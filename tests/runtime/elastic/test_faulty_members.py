@@ -163,6 +163,14 @@ def test_of_two_the_later_one_is_bounded_although_it_is_first_by_name(make_job, 
     assert any(SET_ASIDE in text for text in notes(played.told, B))
 
 
+@pytest.fixture
+def welcomes_newcomers(monkeypatch):
+    """So few steps would not repay a newcomer, and so small a batch not the owners' flattening."""
+    monkeypatch.setattr("shoal.mixing.prices.Deltas._outer_step_s", lambda method, group: 0.0)
+    monkeypatch.setattr("shoal.mixing.prices.steps_per_exact_step", lambda options, **settings: 1.0)
+
+
+@pytest.mark.usefixtures("welcomes_newcomers")
 @pytest.mark.parametrize("is_repaired", [False, True])
 def test_a_faulty_host_gets_the_final_model_and_trains_again_if_it_is_restarted(
     make_job, monkeypatch, tmp_path, is_repaired
@@ -213,6 +221,7 @@ def test_under_summed_gradients_only_the_member_whose_gradient_is_not_finite_end
         ),
     ],
 )
+@pytest.mark.usefixtures("welcomes_newcomers")
 def test_sound_members_of_unequal_speeds_are_never_suspected_nor_newcomers(make_job, monkeypatch, speeds, settings):
     def counting(bounds, *arguments, **options):
         count(bounds, *arguments, **options)
