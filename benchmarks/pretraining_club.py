@@ -71,7 +71,6 @@ class Observer:
     members: int
     wire: Wire
     computations: list[tuple[float, float, str]] = field(default_factory=list)
-    reports: list[tuple[float, Report]] = field(default_factory=list)
     choice: dict[str, Any] = field(default_factory=dict)
     started_s: float = math.inf
     ended_s: float = math.inf
@@ -118,7 +117,7 @@ def corpus_of(job: Job) -> Index:
     )
 
 
-def simulate(members: int, card_name: str, overrides: list[str]) -> Observer:
+def simulate(members: int, card_name: str, overrides: list[str], *, shows_notes: bool) -> Observer:
     given = Draft(Source.parse('name = "pretrain"', file="", overrides=overrides))
     card = named_card(card_name, key="--card")
     with resolution.resolving():
@@ -143,8 +142,8 @@ def simulate(members: int, card_name: str, overrides: list[str]) -> Observer:
     )
 
     def tell(world: World, report: Report) -> None:
-        if world.me == host:
-            observer.reports.append((world.now(), report))
+        if shows_notes and world.me == host and report.kind == "note":
+            print(f"{clock(world.now()):>9}  {report.fields['text']}", flush=True)
 
     async def program(world: World) -> None:
         me: Peer = world.me
@@ -167,10 +166,7 @@ def main() -> None:
     parser.add_argument("--set", action="append", default=[], help="a key of the job, as KEY=VALUE")
     parser.add_argument("--notes", action="store_true", help="show the host's notes")
     options = parser.parse_args()
-    run = simulate(options.members, options.card, options.set)
-    for at, report in run.reports if options.notes else ():
-        if report.kind == "note":
-            print(f"{clock(at):>9}  {report.fields['text']}")
+    run = simulate(options.members, options.card, options.set, shows_notes=options.notes)
     if math.isinf(run.ended_s):
         sys.exit(f"not all members trained within {clock(LONGEST_S)}")
     shares = run.shares_of_time()
