@@ -175,8 +175,6 @@ def test_the_owners_outer_step_is_priced():
     flops = 5 * 3 * 2 * 512**3  # five iterations of three products
     assert step_s(0.5) - step_s(0.0) == pytest.approx(flops / 4 / 3e10)
 
-    assert step_s(0.5) - step_s(0.0) == pytest.approx(flops / 4 / 3e9)
-
 
 def test_32_fast_cards_all_train_with_a_long_period_if_the_run_has_enough_rounds_for_it():
     uplinks = dict.fromkeys(device_names(32), 0.2)
