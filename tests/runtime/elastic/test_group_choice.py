@@ -25,8 +25,11 @@ FRIEND = "friend-1"
 NEWCOMER = MemberState(met=(0,) * crowds.BUCKETS)
 
 
-def decided(members, card="T4", *settings, uplinks=None, speeds=None, noise=0.0, seed=0, previous=None, states=None):
-    """`uplinks`, `speeds`: member → its own, as a share of the usual one. `states`: member → what it holds."""
+def decided(
+    members, card="T4", *settings, uplinks=None, speeds=None, noise=0.0, seed=0, previous=None, states=None, path=()
+):
+    """`uplinks`, `speeds`: member → its own, as a share of the usual one. `states`: member → what it holds. `path`:
+    the ends of a very slow one."""
     job = crowds.job_of(Crowd(members=members, settings=settings))
     random = Random(seed)
     peers = sorted(device_names(members))
@@ -38,10 +41,11 @@ def decided(members, card="T4", *settings, uplinks=None, speeds=None, noise=0.0,
         uplink = UPLINK_BYTES_PER_S * (uplinks or {}).get(peer, 1.0)
         sample_s = BATCH_S[card] / BATCH / (speeds or {}).get(peer, 1.0)
         cost = PassCost(sample_s=sample_s, least_s=LEAST_PASS_S, micro=BATCH)
+        bandwidths = {other: uplink / 1000 if {peer, other} == {*path} else uplink for other in peers if other != peer}
         return MemberReport(
             held=(states or {}).get(peer, NEWCOMER),
             compute=Compute(machine=peer, speed=noisy(cost.speed), pass_cost=cost, micro=BATCH),
-            links=MemberLinks(near={other: (noisy(0.02), noisy(uplink)) for other in peers if other != peer}),
+            links=MemberLinks(near={other: (noisy(0.02), noisy(each)) for other, each in bandwidths.items()}),
             wishes=Wishes(is_host=peer == HOST),
         )
 
@@ -184,3 +188,10 @@ def test_32_fast_cards_all_train_with_a_long_period_if_the_run_has_enough_rounds
     assert long.step_s < 1.1 * long.compute_s
     short = decided(32, "4090", "run.steps=1000", uplinks=uplinks).order.choice
     assert short.options.get("period", 0) <= 32
+
+
+def test_a_slow_path_that_a_method_cannot_avoid_costs_one_of_its_ends():
+    path = ("friend-2", "friend-3")
+    workers = decided(5, "T4", 'mixing={name="adaptive", period=8, hops=1}', path=path).order.choice.workers
+    (idle,) = {*device_names(5)} - {*workers}
+    assert idle in path

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import math
+from itertools import permutations
 from pathlib import Path
 
 import pytest
 
+from runtime.elastic.crowds import BATCH, HOST, Crowd, Measured, measure
 from runtime.elastic.test_night import KEEP_S, MIDWAY_S, STEPS, D, MakeJob, notes, three
 from runtime.elastic.test_returns import steps_of
 from runtime.worker.test_own_trouble import A, B, C
 from shoal.core.world import Peer
 from shoal.runtime.worlds.membership.voting import CUT_S
-from shoal.simulation.virtual.faults import Arrive, Partition
+from shoal.simulation.virtual.faults import Arrive, Partition, Strain
 
 pytestmark = pytest.mark.system
 
@@ -52,3 +55,38 @@ def test_a_host_gets_the_kept_model_from_the_members_that_it_reaches(make_job: M
     assert session.outcomes[A].step == STEPS
     assert not steps_of(session, A, back.at)
     members.check_exports((A, B, C))
+
+
+def steps_per_s(run: Measured) -> float:
+    """The job's steps in each of the run's last 60 s."""
+    steps = [(event.at, event.fields["step"]) for event in run.events_of("step")]
+    until, last = max(steps)
+    since, first = max(step for step in steps if step[0] <= until - 60)
+    return (last - first) / (until - since)
+
+
+def both_ways(one: Peer, other: Peer) -> frozenset[tuple[Peer, Peer]]:
+    return frozenset(permutations((one, other)))
+
+
+@pytest.mark.parametrize(
+    ("members", "links", "mbit_per_s", "at"),
+    [
+        (8, both_ways("friend-2", "friend-6"), 1.0, 40.0),
+        (8, both_ways("friend-2", "friend-6"), 0.3, 0.0),
+        pytest.param(8, both_ways("friend-2", "friend-6"), 2.2, 40.0, marks=pytest.mark.slow),
+        pytest.param(8, frozenset({(HOST, "friend-4")}), 1.0, 40.0, marks=pytest.mark.slow),
+        pytest.param(5, both_ways("friend-1", "friend-3"), 1.0, 40.0, marks=pytest.mark.slow),
+    ],
+)
+def test_a_slow_path_costs_at_most_one_member_and_is_named(
+    members: int, links: frozenset[tuple[Peer, Peer]], mbit_per_s: float, at: float
+) -> None:
+    strain = Strain(links=links, at=at, seconds=math.inf, bandwidth=mbit_per_s * 1e6 / 8)
+    run = measure(Crowd(members=members, seconds=180.0, faults=(strain,)))
+    without_one = measure(Crowd(members=members - 1))
+    assert steps_per_s(run) >= 0.9 / (BATCH * without_one.record_s)
+    (note,) = [text for _, text in run.notes if text.startswith("the path")]
+    assert note.startswith("the path between {} and {} ".format(*sorted(min(links))))
+    assert len(run.later_epochs) == 1
+    assert sum(kinds.get("link-ping", 0) for kinds in run.uploads.values()) < 0.05 * members * run.most_bytes

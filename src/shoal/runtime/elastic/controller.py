@@ -17,12 +17,12 @@ from shoal.core.world import Members, Peer
 from shoal.errors import LACKS_MEMBERS, PeerError, PeerLost, UserError
 from shoal.runtime.elastic.clock import POLL_S, RegroupClock
 from shoal.runtime.elastic.closing import FINISHED_APART, RunEnding
-from shoal.runtime.elastic.cut_paths import CutPaths
 from shoal.runtime.elastic.decision import Decision, OrderT, Role, bypass_reason
 from shoal.runtime.elastic.departure import Departure
 from shoal.runtime.elastic.lapses import Lapses
 from shoal.runtime.elastic.layout import ElasticLayout, Idle, MemberContext
 from shoal.runtime.elastic.meeting import EpochMeeting
+from shoal.runtime.elastic.paths import PathWatch
 from shoal.runtime.elastic.reports import (
     HeldT,
     MemberProgress,
@@ -60,7 +60,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         self._run_options = member.run_options
         self._supply = member.supply
         self._ending = RunEnding(member)
-        self._cuts = CutPaths(member)
+        self._paths = PathWatch(member)
         self._clock = RegroupClock(member.world, member.history)
         self._departure = Departure(member, is_sharded=layout.is_sharded)
         self._previous: Decision[OrderT] | None = None
@@ -106,13 +106,13 @@ class Controller(Membership, Generic[HeldT, OrderT]):
 
     async def _await_others(self) -> bool:
         """Put off a meeting without the other members, if they are expected. Returns whether some have come."""
-        if self._cuts.must_wait:
+        if self._paths.must_wait:
             deadline = self._world.now() + MEMBERS_WAIT_S
             self._member.show_wait(f"waiting for a connection to {names(self._world.shut_out[self._world.me])}")
 
             def is_over() -> bool:
-                self._cuts.poll()
-                return not self._cuts.must_wait or self._world.now() > deadline
+                self._paths.poll()
+                return not self._paths.must_wait or self._world.now() > deadline
 
             if await self._clock.await_change(is_over):
                 return True
@@ -145,6 +145,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         if decision.ended_by:
             await self._end_for_all(last, reports, decision, decider)
             return Idle(is_over=True)
+        self._paths.note_slow_paths(reports, decision.step)
         monitor.decided(decision, reports)
         entry = await layout.move(last, reports, decision, decider)
         self._clock.align()
@@ -371,7 +372,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         self._poll_others()
 
     def _poll_others(self) -> None:
-        if self._cuts.poll() and self._cuts.must_wait:
+        if self._paths.poll() and self._paths.must_wait:
             self._member.monitor.renew("this member reaches only some of the others")
         self._ending.poll()
         self._layout.poll()
@@ -412,7 +413,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         async def watch() -> None:
             while True:
                 await self._world.sleep(POLL_S)
-                self._cuts.poll()
+                self._paths.poll()
                 self._departure.end_wait_if_asked()
 
         watching = self._world.spawn(watch(), "agreement")

@@ -14,9 +14,9 @@ from shoal.core.world import Members, Payload, Peer, Tag, Work, World
 from shoal.errors import PeerLost
 from shoal.job import Job
 from shoal.runtime.elastic.closing import FINISHED_APART, RECONNECT_DEADLINES
-from shoal.runtime.elastic.cut_paths import LastingCuts
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.meeting import has_begun
+from shoal.runtime.elastic.paths import LastingCuts
 from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.history import History
 from shoal.runtime.loop.log_exchange import late_savers

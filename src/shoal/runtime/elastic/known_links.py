@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import Any
 
 from shoal.core.world import Peer, World
-from shoal.runtime.elastic.links import LinkMeter, Survey, survey, wanted_links
+from shoal.runtime.elastic.links import LinkMeter, Survey, Wanted, survey, suspected_links, wanted_links
 from shoal.runtime.elastic.pings import Pings
 from shoal.runtime.elastic.reports import MemberLinks, Reports
 
@@ -30,6 +30,8 @@ class KnownLinks:
         self._meter = LinkMeter(world)
         self._survey: Survey = {}
         self._distrusted: set[Peer] = set()
+        self.suspects = set[Peer]()
+        """The members whose links have answered a test late, and have not been measured since."""
         self.pings = Pings(world)
         self.is_outdated = False
         """Whether this member wants all links measured when the next epoch begins."""
@@ -80,6 +82,7 @@ class KnownLinks:
             near=known.near,
             distrusted=known.distrusted,
             unmeasured=unmeasured,
+            suspected=tuple(sorted((self.suspects | self._meter.slow()) & known.near.keys())),
             survey=self._survey,
             is_outdated=self.is_outdated,
         )
@@ -91,10 +94,17 @@ class KnownLinks:
         again = any(each.is_outdated for each in links.values())
         machines = {peer: report.compute.machine for peer, report in reports.items()}
         wanted = wanted_links(links, machines, again=again)
-        if not again and not any(wanted.values()):
-            return False
-        await self._meter.measure(wanted if again else self._meter.adopt(wanted, links, machines), again=again)
-        return True
+        if again:
+            await self._measure_again(wanted, suspected_links(links))
+        elif any(wanted.values()):
+            await self._meter.measure(self._meter.adopt(wanted, links, machines))
+        return again or any(wanted.values())
+
+    async def _measure_again(self, regular: Wanted, suspected: Wanted) -> None:
+        me = self._world.me
+        await self._meter.measure({peer: {*regular[peer], *suspected[peer]} for peer in regular}, again=True)
+        self._meter.forget_unless_slow({*suspected[me]} - {*regular[me]})
+        self.suspects.clear()
 
     def measured(self, began: float) -> None:
         """Record a measurement that has delayed training since the time `began`."""

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
 from shoal.core.world import Peer, World
 from shoal.errors import Late, PeerLost
-from shoal.runtime.elastic.pings import CONTROL_BYTES, LARGEST_REPLY_BYTES, Pings
+from shoal.runtime.elastic.known_links import KnownLinks
+from shoal.runtime.elastic.pings import CONTROL_BYTES, LARGEST_REPLY_BYTES
 from shoal.runtime.elastic.reports import UNMEASURED_LINK
 
 PING_S = 0.1
@@ -18,14 +20,54 @@ LONG_PING_S = 0.4
 """The duration of a burst that tests for a faster link. A shorter one would be lost in the jitter."""
 CHANGED = 2.0
 """A link has changed if a burst's time differs from the expected one by this factor."""
+LATE = 1.1
+RECENT = 4
+LATE_STEPS = 3
+"""All links are tested if `LATE_STEPS` of the `RECENT` steps have waited, and taken `LATE` times their forecast."""
+SWEEP_SHARE = 0.02
+MAX_SWEEP_BACKOFF = 16
+"""Such tests take at most this share of an uplink. It halves with each of an epoch's tests, down by this factor."""
+
+
+class LastingDelay:
+    """Decides when a member tests all its links, in one epoch.
+
+    Streamed deltas absorb the delay of a slow path for many steps, so that each is only a little slower than the last,
+    and none is overdue.
+
+    Args:
+        step_s: the forecast for a step.
+        links: the number of links to test.
+    """
+
+    def __init__(self, step_s: float, links: int) -> None:
+        self._step_s = step_s
+        self._pause_s = links * PING_S / SWEEP_SHARE
+        self._late = deque[bool](maxlen=RECENT)
+        self._backoff = 1
+        self._due_at = 0.0
+
+    def record_step(self, seconds: float, waiting_s: float) -> None:
+        self._late.append(seconds > LATE * self._step_s and waiting_s > (LATE - 1) * self._step_s)
+
+    def begins_test(self, now: float) -> bool:
+        """Whether the links are to be tested now."""
+        if sum(self._late) < LATE_STEPS or now < self._due_at:
+            return False
+        self._due_at = now + self._backoff * self._pause_s
+        self._backoff = min(MAX_SWEEP_BACKOFF, 2 * self._backoff)
+        return True
 
 
 class LinkTests:
     """Compares links with what the last decision has assumed."""
 
-    def __init__(self, world: World, pings: Pings) -> None:
+    def __init__(self, world: World, links: KnownLinks) -> None:
         self._world = world
-        self._pings = pings
+        self._pings = links.pings
+        self._suspects = links.suspects
+        self._tested = 0
+        """The number of bursts that links have passed in time."""
         self.near: Mapping[Peer, tuple[float, float]] = {}
         """This member's `MemberLinks.near`."""
         self.inbound: Mapping[Peer, tuple[float, float]] = {}
@@ -42,6 +84,12 @@ class LinkTests:
         """The longest that an echo should take on an idle link."""
         return max(self.seconds(peer, 0) + PING_S, self.seconds(peer, 2 * CONTROL_BYTES))
 
+    def next_peers(self, peers: Sequence[Peer], most: int) -> tuple[Peer, ...]:
+        """The `most` of `peers` to test next: those that were slow, and then the others in turn."""
+        first = self._tested % len(peers) if len(peers) > most else 0
+        in_turn = [*peers[first:], *peers[:first]]
+        return tuple(sorted(in_turn, key=lambda peer: peer not in self._suspects)[:most])
+
     async def first_stalled(
         self, peers: Sequence[Peer], *, within: float, queued_bytes: float, flows: int
     ) -> Peer | None:
@@ -56,7 +104,24 @@ class LinkTests:
                 return peer
             except PeerLost:  # the roster reports it, unless the peer has only finished
                 continue
-            self.was_slow |= seconds > CHANGED * self.seconds(peer, flows * nbytes) + PING_S / 2
+            if seconds > CHANGED * self.seconds(peer, flows * nbytes) + PING_S / 2:
+                self.was_slow = True
+                self._suspects.add(peer)
+            else:
+                self._tested += 1
+                self._suspects.discard(peer)
+        return None
+
+    async def first_slow(self, peers: Sequence[Peer], *, within: float, flows: int) -> Peer | None:
+        """Test the links to `peers` in turn, until one is slow twice in a row. Once may be a pause of that peer."""
+        for peer in peers:
+            for _ in range(2):
+                if await self.first_stalled([peer], within=within, queued_bytes=0, flows=flows):
+                    self._suspects.add(peer)
+                if peer not in self._suspects:
+                    break
+            else:
+                return peer
         return None
 
     async def is_faster(self, peer: Peer) -> bool:

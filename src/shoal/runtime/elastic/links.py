@@ -2,7 +2,8 @@
 
 A sender transmits bursts of growing size until one takes long enough to time, and the receiver acknowledges each. In
 round k every member sends to its k-th successor, so no uplink or downlink carries two measurements at once. In a large
-group a member measures only two of its links, and takes the faster for its uplink.
+group a member measures only two of its links, and takes the faster for its uplink. Any other is measured
+once it has delayed a step, and for as long as it is clearly slower than the rest.
 
 Training waits for that, so a newcomer to a small group *surveys* its links in both directions before it asks to join.
 It gets only a share of an uplink that is busy, so its figures are dropped if they look like that.
@@ -42,6 +43,8 @@ twice."""
 SMALL_GROUP = 5
 PARTNERS = 2
 """Up to `SMALL_GROUP` members measure all their links. More measure those to so many successors each."""
+SLOWER = 2.0
+"""A link is clearly slower than a member's others by this factor."""
 BUSY = 1.5
 """A surveyed bandwidth that is lower than its sender has assumed, by this factor, may be a share of a busy uplink."""
 ASSUMED_BYTES_PER_S = 2.5e6
@@ -67,8 +70,21 @@ class LinkMeter:
         """The successors whose links it has not measured."""
         world = self._world
         self._measured = {peer: link for peer, link in self._measured.items() if peer in world.peers}
-        successors = [to for to, _ in _rounds(world.peers, world.me)]
+        successors = [to for to, _ in _rounds(world.peers, world.me)[: SMALL_GROUP - 1]]
         return [p for p in successors if p not in self._measured and math.isinf(world.link(p).bandwidth_bytes_per_s)]
+
+    def slow(self) -> set[Peer]:
+        """The peers whose measured links are clearly slower than the others."""
+        limit = self._usual_bandwidth() / SLOWER
+        return {peer for peer, link in self._measured.items() if link.bandwidth_bytes_per_s < limit}
+
+    def forget_unless_slow(self, peers: Collection[Peer]) -> None:
+        """Forget links that are not measured regularly, which would hide a later change of the uplink."""
+        for peer in {*peers} - self.slow():
+            self._measured.pop(peer, None)
+
+    def _usual_bandwidth(self) -> float:
+        return median_high([link.bandwidth_bytes_per_s for link in self._measured.values()] or [ASSUMED_BYTES_PER_S])
 
     async def measure(self, wanted: Wanted, *, again: bool = False) -> None:
         """Measure the `wanted` links, which are new or are measured `again`. All members call this together."""
@@ -102,7 +118,7 @@ class LinkMeter:
     def links(self) -> dict[Peer, Link]:
         """The link to each other member. An unknown bandwidth is taken to be the median of the measured ones."""
         world = self._world
-        usual = median_high([link.bandwidth_bytes_per_s for link in self._measured.values()] or [ASSUMED_BYTES_PER_S])
+        usual = self._usual_bandwidth()
         known = {peer: self._measured.get(peer) or world.link(peer) for peer in world.peers if peer != world.me}
         return {
             peer: Link(link.latency_s, usual) if math.isinf(link.bandwidth_bytes_per_s) else link
@@ -144,17 +160,25 @@ def wanted_links(links: Mapping[Peer, MemberLinks], machines: Mapping[Peer, str]
     newcomers = {peer for peer, own in links.items() if len(own.unmeasured) == SMALL_GROUP - 1}
     wanted: dict[Peer, Collection[Peer]] = {}
     for peer, own in links.items():
-        successors = [to for to, _ in _rounds(peers, peer)]
+        successors = [to for to, _ in _rounds(peers, peer)[: SMALL_GROUP - 1]]
         if is_large:  # a departure gives members new successors, but their uplinks are known
             successors = [to for to in successors[:PARTNERS] if again or not newcomers.isdisjoint((peer, to))]
         wanted[peer] = [to for to in successors if again or to in own.unmeasured]
     return wanted
 
 
+def suspected_links(links: Mapping[Peer, MemberLinks]) -> Mapping[Peer, set[Peer]]:
+    """Member → those to which it has a link that either end lists in `MemberLinks.suspected`."""
+    return {
+        peer: {other for other, its in links.items() if other in own.suspected or peer in its.suspected} - {peer}
+        for peer, own in links.items()
+    }
+
+
 def _rounds(peers: Sequence[Peer], me: Peer) -> list[tuple[Peer, Peer]]:
     """For each round, the member to which `me` may send, and the one from which it may receive."""
     position = peers.index(me)
-    return [(peers[(position + k) % len(peers)], peers[position - k]) for k in range(1, min(len(peers), SMALL_GROUP))]
+    return [(peers[(position + k) % len(peers)], peers[position - k]) for k in range(1, len(peers))]
 
 
 def _rounded(value: float) -> float:

@@ -24,7 +24,7 @@ from shoal.core.world import Peer, Task, World
 from shoal.runtime.elastic.decision import Decision, Role
 from shoal.runtime.elastic.forecast import EpochForecast
 from shoal.runtime.elastic.known_links import KnownLinks
-from shoal.runtime.elastic.link_tests import MAX_PING_BYTES, LinkTests
+from shoal.runtime.elastic.link_tests import MAX_PING_BYTES, LastingDelay, LinkTests
 from shoal.runtime.elastic.links import SMALL_GROUP
 from shoal.runtime.elastic.reports import Reports
 from shoal.runtime.elastic.speed import SUDDEN, SpeedMeter
@@ -84,7 +84,7 @@ class Monitor:
         self._steps = steps
         self.links = links
         self.speed = SpeedMeter()
-        self._tests = LinkTests(world, links.pings)
+        self._tests = LinkTests(world, links)
         self._stalls = StallWatch(world, links, self._tests)
         self._task: Task[None] | None = None
         """The background task that waits for a link to recover, or tests whether links have become faster."""
@@ -101,6 +101,7 @@ class Monitor:
         self._tested_at = 0.0
         self._could_gain: bool | None = None
         self._delayed = deque[bool](maxlen=RECENT)
+        self._lasting_delay = LastingDelay(0.0, 0)
         self._durations = deque[float](maxlen=SLOW_STEPS)
         """The durations of the latest steps; 0.0 for one that a link has delayed."""
         self._speed_backoff = 1
@@ -168,6 +169,7 @@ class Monitor:
         self._delayed.clear()
         self._durations.clear()
         if forecast is not None and self._follows_links:
+            self._lasting_delay = LastingDelay(forecast.step_s, len(self._successors))
             self._stalls.watch(lambda: self._limits_in_steps(forecast))
 
     def begin_bypassed(self) -> None:
@@ -201,6 +203,13 @@ class Monitor:
         return tuple(peer for peer in workers if peer in self._world.peers)
 
     @property
+    def _successors(self) -> list[Peer]:
+        """The other members that take steps, beginning with the next one by name."""
+        me = self._world.me
+        active = () if self._decision is None else self._decision.active
+        return sorted((peer for peer in active if peer != me), key=lambda peer: (peer < me, peer))
+
+    @property
     def _follows_links(self) -> bool:
         return self.links.measures and self._world.me in self._workers
 
@@ -215,6 +224,7 @@ class Monitor:
         """Judge speeds and links after a step, in which this member has waited for `waiting_s` instead of computing."""
         now = self._world.now()
         self._durations.append(0.0 if self._tests.was_slow else now - self._stalls.progress_at)
+        self._lasting_delay.record_step(now - self._stalls.progress_at, waiting_s)
         self._stalls.progress_at = now
         self._done = done
         if (forecast := self._active_forecast) is not None and forecast.is_provisional and self.speed.samples_per_s:
@@ -308,16 +318,31 @@ class Monitor:
         if sum(self._delayed) >= SLOW_STEPS and now - links.measured_at > (self._link_backoff**2 - 1) * measuring_s:
             self._measure_again("a link is slower than it was")
             return
+        if not forecast.can_measure or self._world.members.bypassed:
+            return
+        is_idle = self._task is None or self._task.done()
+        may_go_unnoticed = forecast.flows > 1 or len(self._world.peers) > SMALL_GROUP
+        can_afford = now - links.measured_at > (self._link_backoff - 1) * PATIENCE * measuring_s
+        if may_go_unnoticed and can_afford and is_idle and self._lasting_delay.begins_test(now):
+            self._spawn(self._look_for_slow_path(forecast))
+            return
         patience_s = PATIENCE * (measuring_s if self._link_backoff > 1 else SHORTEST_MEASUREMENT_S)
         interval_s = self._link_backoff * patience_s * max(1.0, len(self._world.peers) / MOST_TESTERS)
         is_due = now - max(links.measured_at, self._tested_at) > interval_s
         is_repaid = forecast.seconds(self._steps - self._done) > patience_s
-        if is_due and is_repaid and forecast.can_measure and self._tests.near and not self._world.members.bypassed:
+        if is_due and is_repaid and self._tests.near:
             self._tested_at = now
             if self._could_gain is None:
                 self._could_gain = forecast.gain_with_links(FASTER) > LINK_GAIN
-            if self._could_gain and (self._task is None or self._task.done()):
+            if self._could_gain and is_idle:
                 self._spawn(self._look_for_faster_links())
+
+    async def _look_for_slow_path(self, forecast: EpochForecast) -> None:
+        peer = await self._tests.first_slow(self._successors, within=LONGEST_STALL_S, flows=forecast.flows)
+        if peer is not None and forecast.lag:  # an orderly change would wait for the rounds that have queued up
+            self._stalls.abort(peer)
+        elif peer is not None:
+            self._measure_again(f"the link to {peer} is slower than the others")
 
     async def _look_for_faster_links(self) -> None:
         peers = sorted(self._tests.near)
@@ -352,11 +377,11 @@ class Monitor:
             elif peer != me and not is_over:
                 echoes[peer] = self._tests.echo_s(peer) + self._link_backoff * affordable_s
         usual_s = max(forecast.step_s, min(self._durations, default=0.0))
-        successors = sorted((peer for peer in active if peer != me), key=lambda peer: (peer < me, peer))
+        successors = self._successors
         return StallLimits(
             overdue_s=(1 + OVERDUE_SHARE) * usual_s + OVERDUE_S,
             workers=self._workers,
-            bursts=tuple(successors[:MOST_BURSTS] if forecast.flows > 1 else successors),
+            bursts=self._tests.next_peers(successors, MOST_BURSTS) if forecast.flows > 1 else tuple(successors),
             burst_s=self._link_backoff * stall_s if forecast.can_abort else LONGEST_STALL_S * self._link_backoff,
             queued_bytes=forecast.queued_bytes,
             flows=forecast.flows,

@@ -54,6 +54,7 @@ class MemberLinks:
         near: peer → (latency in seconds, bytes per second).
         distrusted: the members from which it takes state only if no other has it.
         unmeasured: the members whose links it wants to measure.
+        suspected: those whose links may be slower than its others, and are included whenever links are measured again.
         survey: the links that it has measured before it joined; see `shoal.runtime.elastic.links`.
         is_outdated: it wants all members to measure their links again.
     """
@@ -61,6 +62,7 @@ class MemberLinks:
     near: Mapping[Peer, tuple[float, float]] = field(default_factory=dict[Peer, tuple[float, float]])
     distrusted: tuple[Peer, ...] = ()
     unmeasured: tuple[Peer, ...] = ()
+    suspected: tuple[Peer, ...] = ()
     survey: Mapping[Peer, tuple[float, float, float]] = field(default_factory=dict[Peer, tuple[float, float, float]])
     is_outdated: bool = False
 

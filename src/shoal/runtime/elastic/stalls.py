@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import NoReturn
 
 from shoal.core.world import Peer, Task, World
 from shoal.errors import PeerLost
@@ -120,8 +121,12 @@ class StallWatch:
             echoes.cancel()
         stalled = next((peer for peer in unresponsive if peer in (*limits.bursts, *limits.workers)), stalled)
         if stalled is not None:
-            self._record_stall(stalled)
-            raise PeerLost(world.me, 0, f"has a stalled link to {stalled}")
+            self.abort(stalled)
+
+    def abort(self, stalled: Peer) -> NoReturn:
+        """From a background task, end the attempt of all members, which then measure their links."""
+        self._record_stall(stalled)
+        raise PeerLost(self._world.me, 0, f"has a stalled link to {stalled}")
 
     async def _unresponsive(self, limits: StallLimits) -> list[Peer]:
         """The members that do not answer, if no bypass of them has ended the attempt."""
@@ -139,4 +144,5 @@ class StallWatch:
 
     def _record_stall(self, stalled: Peer) -> None:
         self._links.is_outdated = True
+        self._links.suspects.add(stalled)
         self._world.event("link-stalled", to=stalled)

@@ -1,0 +1,93 @@
+"""Single paths between the members of an elastic run that are cut or slow, and the notes that name them.
+
+A member that reaches only some of the others is shut out. It waits instead of training alone, since it knows that the
+run goes on. A slow path is priced by the decision like any other link.
+"""
+
+from __future__ import annotations
+
+from itertools import permutations
+from statistics import median_low
+from typing import Any
+
+from shoal.core.world import Peer, World
+from shoal.runtime.elastic.layout import MemberContext
+from shoal.runtime.elastic.reports import Reports
+from shoal.utils.text import names
+
+SLOW_PATH = 4.0
+"""A path is slow if the other links of both its ends are this many times as fast."""
+
+
+def slow_paths(reports: Reports[Any]) -> dict[tuple[Peer, Peer], float]:
+    """The ends of each slow path, in order → its bytes per second in the slower direction."""
+    if len(reports) < 3:
+        return {}
+    bandwidths = {(one, other): reports[one].links.near[other][1] for one, other in permutations(reports, 2)}
+    outgoing = {one: sorted(bandwidths[one, other] for other in reports if other != one) for one in reports}
+    incoming = {one: sorted(bandwidths[other, one] for other in reports if other != one) for one in reports}
+    paths: dict[tuple[Peer, Peer], float] = {}
+    for (one, other), bandwidth in bandwidths.items():
+        if SLOW_PATH * bandwidth < min(median_low(outgoing[one][1:]), median_low(incoming[other][1:])):
+            ends = min(one, other), max(one, other)
+            paths[ends] = min(bandwidth, paths.get(ends, bandwidth))
+    return paths
+
+
+class LastingCuts:
+    """Tells cuts from the moments in which a newcomer is still connecting to the members.
+
+    Args:
+        lasting_s: the time after which a peer that is shut out counts as such.
+    """
+
+    def __init__(self, world: World, lasting_s: float) -> None:
+        self._world = world
+        self._lasting_s = lasting_s
+        self._due: dict[Peer, float] = {}
+
+    def poll(self) -> dict[Peer, tuple[Peer, ...]]:
+        """The entries of `World.shut_out` that have lasted."""
+        now = self._world.now()
+        shut_out = self._world.shut_out
+        self._due = {peer: self._due.get(peer, now + self._lasting_s) for peer in shut_out}
+        return {peer: unreached for peer, unreached in shut_out.items() if now >= self._due[peer]}
+
+
+class PathWatch:
+    """One worker's notes on cut and slow paths, and its wait if it is shut out itself."""
+
+    def __init__(self, member: MemberContext) -> None:
+        self._member = member
+        self._world = member.world
+        self._cuts = LastingCuts(member.world, member.job.run.peer_deadline)
+        self._noted = set[Peer]()
+        self._slow = set[tuple[Peer, Peer]]()
+
+    @property
+    def must_wait(self) -> bool:
+        """Whether this machine is shut out by itself, and would only repeat the steps of the others."""
+        world = self._world
+        run_options = self._member.run_options
+        is_alone = {*world.peers} <= {world.me, *(run_options.local_workers or ())}
+        is_over = self._member.history.has_final_model or run_options.is_kept
+        if world.me not in world.shut_out or not is_alone or is_over:
+            return False
+        return not (run_options.should_stop() or run_options.ends_run())
+
+    def poll(self) -> bool:
+        """Note each cut once. Returns whether there is a new one."""
+        cuts = self._cuts.poll()
+        new = sorted(cuts.keys() - self._noted)
+        self._noted = {*cuts}
+        for peer in new:
+            self._member.note(f"{peer} cannot reach {names(cuts[peer])}, and takes no part until it can")
+        return bool(new)
+
+    def note_slow_paths(self, reports: Reports[Any], step: int) -> None:
+        """Name the slowest of the paths that have become slow."""
+        paths = slow_paths(reports) if self._member.monitor.links.measures else {}
+        if new := [(bandwidth, ends) for ends, bandwidth in paths.items() if ends not in self._slow]:
+            bandwidth, (one, other) = min(new)
+            self._member.note(f"the path between {one} and {other} carries only {8e-6 * bandwidth:.2g} Mbit/s", step)
+        self._slow = {*paths}
