@@ -3,12 +3,15 @@ whether the host wants to end the run early."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any
 
 from shoal.core.world import Peer
+from shoal.runtime.elastic.clock import RegroupClock
+from shoal.runtime.elastic.departure import Departure
 from shoal.runtime.elastic.layout import MemberContext
 from shoal.runtime.elastic.reports import Reports, final_holders, servers
+from shoal.runtime.loop.lifecycle import Signal
 from shoal.runtime.loop.reporting import Report, except_for
 from shoal.utils.text import names
 
@@ -61,10 +64,34 @@ class RunEnding:
         """Those of `peers` that are on other machines."""
         return {*peers} - {self._world.me, *(self._run_options.local_workers or ())}
 
-    @property
-    def postpones_meeting(self) -> bool:
-        """Whether the host should wait for the others before it ends the run, since it would do so only for itself."""
-        return self.expects_others and self._run_options.ends_run() and not self._others(self._world.peers)
+    async def await_callers(self, clock: RegroupClock) -> bool:
+        """Put off the meeting in which a host would end the run only for itself. Returns whether others have come."""
+        if not self._expects_others or not self._run_options.ends_run() or self._others(self._world.peers):
+            return False
+        self._member.show_wait("waiting for the other members to call, in order to end the run")
+        return await clock.await_change(lambda: not self._expects_others)
+
+    async def postpones_end(self, clock: RegroupClock) -> bool:
+        """As `Membership.postpones_end`."""
+        if self._expects_others:
+            self._member.show_wait("looking for the other members, which may have finished the run")
+            if await clock.await_change(lambda: not self._expects_others):
+                return True
+        self._history.attendance.add_departures(self._world.peers)  # for the last checkpoint
+        return False
+
+    def part_from(self, rivals: Collection[Peer], departure: Departure) -> None:
+        """Bring about an epoch in which only one final model is left. A rival whose user may have exported its model
+        leaves with it. Any other gives its model up."""
+        self._member.monitor.stop()
+        if self._world.me not in rivals:
+            return
+        if self._run_options.is_kept or self._run_options.serve:
+            self._member.note(FINISHED_APART)
+            departure.dismiss()
+        else:
+            self._history.record(Signal.MODEL_SUPERSEDED)
+            self._member.monitor.renew("this member has finished with another model")
 
     def end_for_all(self, host: Peer, reports: Reports[Any], step: int) -> None:
         """Record and announce that `host` has ended the run for the members that have sent these `reports`."""
@@ -123,7 +150,7 @@ class RunEnding:
         self._has_failed = False
 
     @property
-    def expects_others(self) -> bool:
+    def _expects_others(self) -> bool:
         """Whether this member should not yet finish alone, since the others may have finished with another model."""
         return self._world.now() < self._expects_until and not self._run_options.should_stop()
 

@@ -7,7 +7,7 @@ at any point starts this over.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +16,7 @@ from typing import Generic
 from shoal.core.world import Members, Peer
 from shoal.errors import LACKS_MEMBERS, PeerError, PeerLost, UserError
 from shoal.runtime.elastic.clock import POLL_S, RegroupClock
-from shoal.runtime.elastic.closing import FINISHED_APART, RunEnding
+from shoal.runtime.elastic.closing import RunEnding
 from shoal.runtime.elastic.decision import Decision, OrderT, Role, bypass_reason
 from shoal.runtime.elastic.departure import Departure
 from shoal.runtime.elastic.lapses import Lapses
@@ -37,7 +37,7 @@ from shoal.runtime.elastic.views import without_bypassed
 from shoal.runtime.hooks.federation import has_sites, members_needed
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.epoch import Epoch
-from shoal.runtime.loop.lifecycle import Phase, Signal
+from shoal.runtime.loop.lifecycle import Phase
 from shoal.runtime.loop.membership import Membership
 from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.stopping import Stopping
@@ -89,8 +89,9 @@ class Controller(Membership, Generic[HeldT, OrderT]):
 
     async def enter(self, last: Parts | None) -> Epoch | None:
         world = self._world
+        clock = self._clock
         while world.me in world.peers:
-            if await self._await_others():
+            if await self._paths.await_connection(clock, MEMBERS_WAIT_S) or await self._ending.await_callers(clock):
                 continue
             match await self._begin(last):
                 case Epoch() as epoch:
@@ -103,23 +104,6 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             if not goes_on:
                 break
         return None
-
-    async def _await_others(self) -> bool:
-        """Put off a meeting without the other members, if they are expected. Returns whether some have come."""
-        if self._paths.must_wait:
-            deadline = self._world.now() + MEMBERS_WAIT_S
-            self._member.show_wait(f"waiting for a connection to {names(self._world.shut_out[self._world.me])}")
-
-            def is_over() -> bool:
-                self._paths.poll()
-                return not self._paths.must_wait or self._world.now() > deadline
-
-            if await self._clock.await_change(is_over):
-                return True
-        if not self._ending.postpones_meeting:
-            return False
-        self._member.show_wait("waiting for the other members to call, in order to end the run")
-        return await self._clock.await_change(lambda: not self._ending.expects_others)
 
     async def _begin(self, last: Parts | None) -> Epoch | Idle | None:
         """Report, decide and move. Returns as `ElasticLayout.move`."""
@@ -135,7 +119,8 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         meeting = EpochMeeting(self._member, layout, last)
         reports = await meeting.reports(await layout.report(last, replace(self._report(), stock=stock)))
         if rivals := layout.rival_holders(reports):
-            return self._part_from(rivals)
+            self._ending.part_from(rivals, self._departure)
+            return Idle()
         self._learn_from(reports)
         decider = layout.rules.decider(reports)
         decision = await meeting.decision(reports, self._previous, decider)
@@ -176,20 +161,6 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         if self._layout.is_sharded:
             await self._layout.move(last, reports, decision, decider)
         self._ending.end_for_all(decision.ended_by, reports, decision.step)
-
-    def _part_from(self, rivals: Collection[Peer]) -> Idle:
-        """Wait for an epoch in which only one final model is left. A rival whose user may have exported its model
-        leaves with it. Any other gives its model up."""
-        self._member.monitor.stop()
-        if self._world.me not in rivals:
-            return Idle()
-        if self._run_options.is_kept or self._run_options.serve:
-            self._member.note(FINISHED_APART)
-            self._departure.dismiss()
-        else:
-            self._history.record(Signal.MODEL_SUPERSEDED)
-            self._member.monitor.renew("this member has finished with another model")
-        return Idle()
 
     def _stop_supply(self) -> None:
         """Stop the transfers of data shards, which would disturb a meeting's measurement of the links."""
@@ -328,12 +299,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         return await self._clock.await_change(lambda: world.now() > deadline)
 
     async def postpones_end(self) -> bool:
-        if self._ending.expects_others:
-            self._member.show_wait("looking for the other members, which may have finished the run")
-            if await self._clock.await_change(lambda: not self._ending.expects_others):
-                return True
-        self._history.attendance.add_departures(self._world.peers)  # for the last checkpoint
-        return False
+        return await self._ending.postpones_end(self._clock)
 
     def _begin_waiting(self) -> None:
         if self._waiting_since is None:

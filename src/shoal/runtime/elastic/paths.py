@@ -11,6 +11,7 @@ from statistics import median_low
 from typing import Any
 
 from shoal.core.world import Peer, World
+from shoal.runtime.elastic.clock import RegroupClock
 from shoal.runtime.elastic.layout import MemberContext
 from shoal.runtime.elastic.reports import Reports
 from shoal.utils.text import names
@@ -74,6 +75,20 @@ class PathWatch:
         if world.me not in world.shut_out or not is_alone or is_over:
             return False
         return not (run_options.should_stop() or run_options.ends_run())
+
+    async def await_connection(self, clock: RegroupClock, within: float) -> bool:
+        """Put off a meeting for as long as this machine `must_wait`. Returns whether its members have changed."""
+        world = self._world
+        if not self.must_wait:
+            return False
+        deadline = world.now() + within
+        self._member.show_wait(f"waiting for a connection to {names(world.shut_out[world.me])}")
+
+        def is_over() -> bool:
+            self.poll()
+            return not self.must_wait or world.now() > deadline
+
+        return await clock.await_change(is_over)
 
     def poll(self) -> bool:
         """Note each cut once. Returns whether there is a new one."""
