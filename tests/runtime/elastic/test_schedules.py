@@ -49,6 +49,7 @@ COVERED = {
     8207: {"latecomer"},  # the member that serves is on standby at the end
     102: {"sleep", "host asleep at the end"},  # it wakes alone, and its step outlasts the ballot that admits it
     85: {"weak host", "staggered arrivals", "power-cut"},
+    30079: {"cut"},  # the member that was shut out could hold the whole pool's model
     235: {"relaunch", "latecomer", "hand-over"},
 }
 """Seed → what it is played for."""

@@ -16,6 +16,8 @@ from shoal.runtime.elastic.layout import MemberContext
 from shoal.runtime.elastic.reports import Reports
 from shoal.utils.text import names
 
+READMISSION_S = 3.0
+"""How long a member that is no longer shut out waits to be taken in, before it goes on alone."""
 SLOW_PATH = 4.0
 """A path is slow if the other links of both its ends are this many times as fast."""
 
@@ -68,25 +70,32 @@ class PathWatch:
     @property
     def must_wait(self) -> bool:
         """Whether this machine is shut out by itself, and would only repeat the steps of the others."""
+        return self._world.me in self._world.shut_out and self._may_wait
+
+    @property
+    def _may_wait(self) -> bool:
         world = self._world
         run_options = self._member.run_options
         is_alone = {*world.peers} <= {world.me, *(run_options.local_workers or ())}
         is_over = self._member.history.has_final_model or run_options.is_kept
-        if world.me not in world.shut_out or not is_alone or is_over:
-            return False
-        return not (run_options.should_stop() or run_options.ends_run())
+        return is_alone and not (is_over or run_options.should_stop() or run_options.ends_run())
 
     async def await_connection(self, clock: RegroupClock, within: float) -> bool:
-        """Put off a meeting for as long as this machine `must_wait`. Returns whether its members have changed."""
+        """Put off a meeting for as long as this machine `must_wait`, and then for the time that the others need to
+        take it in. Returns whether its members have changed."""
         world = self._world
         if not self.must_wait:
             return False
         deadline = world.now() + within
+        shut_out_at = world.now()
         self._member.show_wait(f"waiting for a connection to {names(world.shut_out[world.me])}")
 
         def is_over() -> bool:
+            nonlocal shut_out_at
             self.poll()
-            return not self.must_wait or world.now() > deadline
+            if self.must_wait:
+                shut_out_at = world.now()
+            return not self._may_wait or world.now() > min(deadline, shut_out_at + READMISSION_S)
 
         return await clock.await_change(is_over)
 
