@@ -1,7 +1,7 @@
 """Play seeded fault schedules of elastic runs in the simulator, and check how they end and how long they take.
 
-    python -m tests.runtime.elastic 1000-1299
-    python -m tests.runtime.elastic 1017 --verbose
+    python -m tests.runtime.elastic 30000-30299
+    python -m tests.runtime.elastic 30017 --verbose
 
 The exit status is 1 if one has failed.
 """
@@ -29,6 +29,7 @@ from runtime.elastic.playing import Played, play
 from runtime.elastic.schedules import STEP_S, Schedule, draw
 
 COMMAND = "python -m tests.runtime.elastic"
+NETWORK_KINDS = ("routers", "call to a returning host", "cut", "slow path")
 SHOWN_EVENTS = ("roles", "synchronisation", "epoch", "standby", "broken-off", "link-stalled", "refused")
 
 
@@ -70,7 +71,8 @@ def main() -> int:
             say(f"# {COMMAND} {schedule.seed} --verbose\n")
     say(table(counts))
     cpu_s = time.process_time() - began
-    say(f"{len(schedules) - len(failed)} passed and {len(failed)} failed in {cpu_s:.0f} s of CPU", *failed)
+    kinds = ", ".join(f"{kind} {sum(count[kind] for count in counts.values())}" for kind in NETWORK_KINDS)
+    say(f"{len(schedules) - len(failed)} passed and {len(failed)} failed in {cpu_s:.0f} s of CPU ({kinds})", *failed)
     return 1 if failed else 0
 
 

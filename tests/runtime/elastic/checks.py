@@ -7,7 +7,7 @@ from itertools import combinations, pairwise
 
 import torch
 
-from runtime.elastic import materials
+from runtime.elastic import invariants, materials
 from runtime.elastic.playing import Launch, Played
 from runtime.elastic.schedules import ADAPTIVE, DETECTION_S, Schedule
 from shoal.core.state import checkpoint
@@ -33,7 +33,7 @@ TOLERANCE = 1e-9
 def problems(played: Played) -> list[str]:
     if found := [*_ending(played)]:
         return [*found, *_time(played)]
-    checks = _same_model, _shared_state, _samples, _no_setback, _time, _no_needless_wait
+    checks = _same_model, _shared_state, _samples, _no_setback, _time, _no_needless_wait, invariants.problems
     return [problem for check in checks for problem in check(played)]
 
 
@@ -321,6 +321,8 @@ def ingredients(played: Played) -> set[str]:
         "staggered arrivals": sum(event.kind == "join" for event in events) > 1,
         "sleeping host": any(event.kind == "sleep" and schedule.host in event.members for event in events),
         "host asleep at the end": any(event.at < end < event.until for event in schedule.of(schedule.host, "sleep")),
+        "routers": bool(schedule.redial_s),
+        "call to a returning host": bool(schedule.redial_s and schedule.of(schedule.host, "relaunch")),
         "hand-over": bool(handed_over(played)),
         "latecomer": schedule.latecomer is not None,
         "200 epochs or more": played.epochs >= 200,

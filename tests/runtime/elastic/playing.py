@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from runtime.elastic import materials
-from runtime.elastic.schedules import Event, Schedule
+from runtime.elastic.schedules import SLOW_PATH, SLOWEST_PATH_BYTES_PER_S, Event, Schedule
 from shoal.core.world import World
 from shoal.runtime.elastic import controller
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.runtime.worlds.settings import WorldSettings
-from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Fault, Freeze, Partition
+from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Fault, Freeze, Partition, Router, Strain
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils import trace
 
@@ -50,6 +52,7 @@ class Played:
         limit_s: when the members that still ran were killed.
         drawn: the training samples that any member has read.
         epochs: the highest number of a membership epoch.
+        announced: member → what it exported when it first said that it keeps or serves the final model.
     """
 
     schedule: Schedule
@@ -59,6 +62,7 @@ class Played:
     events: list[trace.Event] = field(default_factory=list)
     drawn: frozenset[int] = frozenset()
     epochs: int = 0
+    announced: dict[str, materials.Weights] = field(default_factory=dict)
 
     @property
     def finishers(self) -> dict[str, Launch]:
@@ -107,6 +111,11 @@ def play(schedule: Schedule, root: Path) -> Played:
                 return latecomer is not None and latecomer.ended > 0
             return bool(stops) and world.now() >= stops[0]
 
+        def tell(report: Report) -> None:
+            launch.reports.append((world.now(), report))
+            if report.kind == "serving" and me not in played.announced and schedule.layout == "replicas":
+                played.announced[me] = materials.exported(job, root / me)
+
         try:
             launch.outcome = await work(
                 world,
@@ -115,7 +124,7 @@ def play(schedule: Schedule, root: Path) -> Played:
                 folder=RunFolder(root / me).make(),
                 resume=True,
                 cluster=cluster,
-                tell=lambda report: launch.reports.append((world.now(), report)),
+                tell=tell,
                 should_stop=should_stop,
                 serve=serves,
                 mailbox=NoPrompts() if schedule.layout == "pool" else None,
@@ -131,7 +140,9 @@ def play(schedule: Schedule, root: Path) -> Played:
             launch.ended = world.now()
             played.epochs = max(played.epochs, world.members.epoch)
 
-    faults = [fault for event in schedule.events for fault in _faults(event)]
+    faults = [fault for event in schedule.events for fault in _faults(schedule, event)]
+    if schedule.redial_s:
+        faults += [Router(member, schedule.redial_s) for member in schedule.speeds if member != schedule.host]
     faults += [Crash(member, at=played.limit_s) for member in schedule.speeds]
     if schedule.jitter_s:
         faults.append(Delay(schedule.jitter_s, schedule.seed))
@@ -148,11 +159,17 @@ def play(schedule: Schedule, root: Path) -> Played:
     return played
 
 
-def _faults(event: Event) -> list[Fault]:
+def _faults(schedule: Schedule, event: Event) -> list[Fault]:
     member = event.members[0]
+    path = frozenset(permutations(event.members, 2))
     match event.kind:
         case "join" | "relaunch":
-            return [Arrive(member, event.at)]
+            return [Arrive(member, event.at, resumes=bool(schedule.redial_s) and member == schedule.host)]
+        case "cut":
+            return [Partition((), event.at, event.seconds, links=path)]
+        case "slow path":
+            bandwidth = max(SLOWEST_PATH_BYTES_PER_S, SLOW_PATH * materials.uplink_bytes_per_s(schedule))
+            return [Strain(links=path, at=event.at, seconds=math.inf, bandwidth=bandwidth)]
         case "crash" | "power-cut":
             return [Crash(member, at=event.at, silent=event.kind == "power-cut")]
         case "partition":

@@ -8,6 +8,9 @@ uplink sends the weights in 0.1 s. A slow one needs 2 to 8 steps for them, and i
 until the end would finish with two models, so they meet again before it. A job that names its algorithm gives samples
 to every member whatever that costs, so it gets neither a weak host nor slow links. A pool without an adapter keeps one
 copy of each shard, so only one of its members fails.
+
+**Networks.** From seed `WIDER_FROM` on, a schedule may also have routers, and one path that is cut or slow. They are
+drawn last and separately, so that a new kind leaves the rest of every schedule as it is.
 """
 
 from __future__ import annotations
@@ -43,9 +46,16 @@ MIXINGS = {
 }
 """The algorithms that a job with replicas may name instead of `adaptive`."""
 ADAPTIVE = "adaptive"
+WIDER_FROM = 10_000
+PINNED = (51009,)
+"""Later seeds that tests play as they were drawn before that."""
+SLOW_PATH = 1 / 20
+SLOWEST_PATH_BYTES_PER_S = 1000.0
+"""The share of an uplink that a slow path carries, and its least bandwidth. Reports and the bursts that measure a link
+do not shrink with the model, and would take minutes."""
 
-Kind = Literal["join", "ctrl-c", "crash", "power-cut", "relaunch", "sleep", "partition", "lapses"]
-AWAY: tuple[Kind, ...] = ("sleep", "partition", "lapses")
+Kind = Literal["join", "ctrl-c", "crash", "power-cut", "relaunch", "sleep", "partition", "lapses", "cut", "slow path"]
+AWAY: tuple[Kind, ...] = ("sleep", "partition", "lapses", "cut")
 GONE: tuple[Kind, ...] = ("ctrl-c", "crash", "power-cut")
 
 
@@ -54,7 +64,7 @@ class Event:
     """Something that happens to `members` at `at` seconds.
 
     Args:
-        seconds: how long they sleep or are cut off; for lapses, each time.
+        seconds: how long they sleep or are cut off, or the path between them is cut or slow; for lapses, each time.
         redial_s: for how long a sleeper is alone after it wakes.
         count, period_s: of lapses, in each of which the member is suspended and dropped.
     """
@@ -93,6 +103,7 @@ class Schedule:
         speeds: member → its speed, as a fraction of the fastest device's.
         jitter_s: each message takes up to this much longer.
         latecomer: joins after the end, for which the anchor keeps the run up.
+        redial_s: the friends are behind routers, and call a host that has started again after so long; 0 without.
     """
 
     seed: int
@@ -106,6 +117,7 @@ class Schedule:
     anchor: str
     jitter_s: float = 0.0
     latecomer: str | None = None
+    redial_s: float = 0.0
     events: tuple[Event, ...] = ()
 
     @property
@@ -133,7 +145,7 @@ class Schedule:
 
     def ready_at(self, member: str) -> float:
         """When it is a member at the latest. One that joins may have to wait for a step of the host."""
-        return self.arrival(member) and self.arrival(member) + self.host_step_s
+        return self.arrival(member) and self.arrival(member) + self.host_step_s + self.redial_s
 
     def stays(self, member: str) -> bool:
         """Whether nothing happens to it once it has joined."""
@@ -143,7 +155,8 @@ class Schedule:
         """From when it is there for good; None if it leaves for good."""
         if len(self.of(member, *GONE)) > len(self.of(member, "relaunch")):
             return None
-        return max((event.until for event in self.of(member, "join", "relaunch", *AWAY)), default=0.0)
+        events = self.of(member, "join", "relaunch", *AWAY)
+        return max((event.until + self.redial_s * (event.kind not in AWAY) for event in events), default=0.0)
 
     def with_events(self, *events: Event) -> Schedule:
         return replace(self, events=tuple(sorted((*self.events, *events))))
@@ -152,12 +165,13 @@ class Schedule:
         job = f"{self.layout}, {self.method}{', adapter' if self.adapter else ''}, {self.steps} steps"
         links = f"slow links of {self.slow_bits} bits" if self.slow_bits else "fast links"
         jitter = f" with {self.jitter_s:g} s of jitter" if self.jitter_s else ""
+        routers = f"; routers, which redial after {self.redial_s:.1f} s" if self.redial_s else ""
         roles = {"host": self.host, "anchor": self.anchor, "latecomer": self.latecomer}
         members = [
             " ".join([member, f"{speed:g}", *(role for role, holder in roles.items() if holder == member)])
             for member, speed in self.speeds.items()
         ]
-        lines = [f"seed {self.seed}: {job}; {links}{jitter}", f"speeds: {'; '.join(members)}"]
+        lines = [f"seed {self.seed}: {job}; {links}{jitter}{routers}", f"speeds: {'; '.join(members)}"]
         return "\n".join([*lines, *map(str, self.events)])
 
 
@@ -168,7 +182,11 @@ def draw(seed: int) -> Schedule:
     schedule = _setting(random, seed, NAMES[: random.choice((3, 3, 3, 4, 4, 5, 6))])
     schedule = _with_arrivals(random, schedule)
     schedule = _with_late_member(random, schedule)
-    return _with_faults(random, schedule)
+    schedule = _with_faults(random, schedule)
+    if seed < WIDER_FROM or seed in PINNED:
+        return schedule
+    schedule = _with_routers(Random(f"routers {seed}"), schedule)
+    return _with_path(Random(f"path {seed}"), schedule)
 
 
 def _setting(random: Random, seed: int, members: Sequence[str]) -> Schedule:
@@ -271,6 +289,35 @@ def _fault(random: Random, schedule: Schedule, present: Sequence[str], at: float
         stopping_s = STOPPING_STEPS * schedule.step_s / schedule.speeds[member] if kind == "ctrl-c" else 0.0
         events.append(Event(at + max(stopping_s, random.uniform(2, 6) * schedule.step_s), "relaunch", (member,)))
     return events
+
+
+def _with_routers(random: Random, schedule: Schedule) -> Schedule:
+    """They matter when the host returns, so it goes if it can, and comes back during the run or after its end."""
+    if random.random() >= 0.3:
+        return schedule
+    schedule = replace(schedule, redial_s=random.uniform(0.5, 13.0))
+    if schedule.host not in _fallible(schedule):
+        return schedule
+    host = (schedule.host,)
+    at = random.uniform(0.1, 0.9) * earliest_end(schedule)
+    away_s = schedule.host_step_s + random.uniform(2, 1.5 * schedule.steps) * schedule.step_s
+    return schedule.with_events(Event(at, random.choice(GONE), host), Event(at + away_s, "relaunch", host))
+
+
+def _with_path(random: Random, schedule: Schedule) -> Schedule:
+    """Either end of a cut may have to wait, so neither is the anchor. A slow path stays slow."""
+    chance = random.random()
+    end = earliest_end(schedule)
+    at = random.uniform(0, 0.6 * end)
+    if chance < 0.4:
+        present = [member for member in _fallible(schedule) if schedule.arrival(member) < at]
+        seconds = random.uniform(0.2, 0.7) * (end - schedule.step_s - at)
+        if len(present) > 1 and schedule.ready_at(schedule.anchor) < at:
+            return schedule.with_events(Event(at, "cut", tuple(sorted(random.sample(present, 2))), seconds))
+    elif chance < 0.8 and schedule.method == ADAPTIVE:
+        ends = tuple(sorted(random.sample([*schedule.speeds], 2)))
+        return schedule.with_events(Event(random.choice((0.0, at)), "slow path", ends))
+    return schedule
 
 
 def _with_churn(random: Random, schedule: Schedule) -> Schedule:

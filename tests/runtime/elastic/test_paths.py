@@ -36,7 +36,7 @@ def test_one_end_of_a_cut_path_waits_while_the_others_train(
     assert healed_s < min(steps_of(session, waiting, 2 * MIDWAY_S).values()) < healed_s + 0.5
     note = f"{waiting} cannot reach {path[0]}, and takes no part until it can"
     assert [notes(session, peer).count(note) for peer in (waiting, third)] == [1, 1]
-    assert session.outcomes[A].twice == 0
+    assert [waiting] not in [fields["peers"] for fields in session.fields(waiting, "members")]
     members.check_exports((A, B, C))
 
 

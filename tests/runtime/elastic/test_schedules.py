@@ -49,7 +49,6 @@ COVERED = {
     8207: {"latecomer"},  # the member that serves is on standby at the end
     102: {"sleep", "host asleep at the end"},  # it wakes alone, and its step outlasts the ballot that admits it
     85: {"weak host", "staggered arrivals", "power-cut"},
-    30079: {"cut"},  # the member that was shut out could hold the whole pool's model
     235: {"relaunch", "latecomer", "hand-over"},
 }
 """Seed → what it is played for."""
@@ -57,7 +56,7 @@ IN_BOTH_LAYOUTS = {
     *("crash", "power-cut", "ctrl-c", "relaunch", "partition", "sleep", "host asleep at the end", "latecomer"),
     *("6 members", "weak host", "staggered arrivals", "hand-over", "equal to one process"),
 }
-FURTHER = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(300) if seed not in COVERED]
+FURTHER = [pytest.param(seed, marks=pytest.mark.slow) for seed in (*range(300), 30079, 30087) if seed not in COVERED]
 """Among them is a pool with 200 epochs, which takes half a minute."""
 
 
@@ -149,3 +148,16 @@ def test_the_checks_notice_a_slow_run(calm: Played) -> None:
     delay_s = checks.SLOWDOWN * materials.alone(calm.schedule).seconds - checks.last_step_at(calm) + 1
     calm.events = [replace(event, at=event.at + delay_s) for event in calm.events]
     assert kinds_of_problems(calm) == {"time"}
+
+
+def test_the_checks_notice_a_changed_result_and_repeated_steps(calm: Played) -> None:
+    member = calm.schedule.anchor
+    calm.announced[member] = {name: weights + 1 for name, weights in calm.exports[member].items()}
+    assert kinds_of_problems(calm) == {"result"}
+    calm.announced.clear()
+    calm.last_launch(member).fields("start")[0]["peers"] = [member]
+    for launch in calm.launches:
+        launch.began = -200.0
+    first = next(event for event in calm.events_of("step") if event.peer != member)
+    calm.events.append(replace(first, at=-100.0))
+    assert kinds_of_problems(calm) == {"work"}
