@@ -61,8 +61,11 @@ def test_a_tile_that_has_not_moved_stays_zero():
     assert not flattened(torch.zeros(1, 4, 8)).any()
 
 
-def test_only_hidden_matrices_change():
+@pytest.mark.parametrize("is_tied", [False, True])
+def test_only_the_weights_of_linear_layers_change(is_tied):
     model = language_model()
+    if is_tied:
+        model[-1].weight = model[0].weight
     blocks = buckets_of(model)
     before = {name: p.detach().clone() for name, p in model.named_parameters()}
     values = torch.cat([block.x.detach() for block in blocks])
@@ -70,11 +73,11 @@ def test_only_hidden_matrices_change():
     for block, part in zip(blocks, whole(blocks).split(values), strict=True):
         block.step(part, 0.0)
     for name, p in model.named_parameters():
-        is_hidden = name in ("1.weight", "3.weight", "4.weight", "5.weight")
-        torch.testing.assert_close(p.detach(), flattened(before[name][None])[0] if is_hidden else before[name])
+        is_linear = name in ("1.weight", "3.weight", "4.weight", "5.weight", "6.weight")
+        torch.testing.assert_close(p.detach(), flattened(before[name][None])[0] if is_linear else before[name])
 
 
-def test_the_tiles_of_any_chunk_are_its_whole_rows_of_hidden_matrices():
+def test_the_tiles_of_any_chunk_are_its_whole_rows_of_matrices():
     blocks = buckets_of(language_model())
     matrices = []
     offset = 0

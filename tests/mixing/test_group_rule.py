@@ -10,7 +10,7 @@ import torch
 from shoal.mixing.group_rule import (
     effective_members,
     follows_rule,
-    inner_decays,
+    inner_options,
     is_adaptive_optimizer,
     lr_factor,
     outer_momentum,
@@ -55,9 +55,9 @@ def test_members_with_tiny_shares_hardly_count():
 
 def test_the_inner_optimizer_forgets_sooner_only_under_outer_momentum():
     muon = {"betas": (0.9, 0.99), "momentum": 0.95, "eps": 1e-8}
-    assert inner_decays(muon, 0.0) == {"betas": (0.9, 0.99), "momentum": 0.95}
-    assert inner_decays(muon, 0.6) == {"betas": (0.5, 0.99), "momentum": 0.8}
-    assert inner_decays({"betas": (0.2, 0.99)}, 0.6) == {"betas": (0.2, 0.99)}
+    assert inner_options(muon, 0.0) == {"betas": (0.9, 0.99), "momentum": 0.95}
+    assert inner_options(muon, 0.6) == {"betas": (0.5, 0.99), "momentum": 0.8}
+    assert inner_options({"betas": (0.2, 0.99)}, 0.6) == {"betas": (0.2, 0.99)}
 
 
 @pytest.mark.parametrize(("name", "kind"), [("adamw", torch.optim.AdamW), ("sgd", torch.optim.SGD)])
@@ -66,3 +66,17 @@ def test_a_job_and_a_script_with_the_same_optimizer_get_the_same_rule(name: str,
         assert is_adaptive_optimizer(optimizer) == (name == "adamw")
         assert follows_rule(optimizer, is_private=False) == (name == "adamw")
         assert not follows_rule(optimizer, is_private=True)
+
+
+def test_a_member_keeps_one_machines_weight_decay_and_the_samples_in_its_second_moment():
+    muon = {"betas": (0.65, 0.96), "momentum": 0.95, "weight_decay": 0.1, "embedding_factor": 14.0}
+    momentum = outer_momentum(members=8, period=10, rounds=1e6)
+    inner = inner_options(muon, momentum, parts=8)
+    outer_rate = lr_factor(1, 8, momentum) / (1 - momentum)
+    assert inner["weight_decay"] * outer_rate == pytest.approx(0.1)
+    assert inner["embedding_factor"] * outer_rate == pytest.approx(14.0)
+    assert inner["betas"][1] ** 8 == pytest.approx(0.96)
+    usual = inner_options(muon | {"betas": (0.9, 0.999), "embedding_factor": 1.0}, momentum, parts=8)
+    assert usual["betas"][1] == 0.999
+    assert usual["embedding_factor"] == 1.0
+    assert inner_options(muon, 0.0) == muon

@@ -1,12 +1,12 @@
-"""Flattens the singular values of the hidden matrices in an owner's mean delta.
+"""Flattens the singular values of the linear layers' weights in an owner's mean delta.
 
 A few directions dominate a mean delta. They limit the length of the outer step, because the members overshoot in them,
 while all other directions move too little. With equal singular values, the step can be longer in all of those.
 
-An owner has only its chunk, so it flattens *tiles*: whole rows of one matrix. Embeddings, the head, vectors and a row
-that the chunk cuts keep the plain mean.
+An owner has only its chunk, so it flattens *tiles*: whole rows of one matrix. Embeddings, also if they are tied to the
+head, vectors and a row that the chunk cuts keep the plain mean.
 
-Source: IsoLoCo (arXiv:2607.03011), which flattens whole matrices.
+Source: IsoLoCo (arXiv:2607.03011), which flattens whole hidden matrices.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def flattened(tiles: Tensor) -> Tensor:
 
 
 def flops_per_element(specs: Iterable[BlockSpec], side: int = LONGEST_SIDE) -> float:
-    """Of flattening these buckets, at most: it counts every matrix as hidden, and every tile as large as it can be."""
+    """Of flattening these buckets, at most: it counts embeddings too, and every tile as large as it can be."""
     flops = 0.0
     numel = 0
     for piece in (piece for spec in specs for piece in spec.slices):

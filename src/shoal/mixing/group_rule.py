@@ -13,7 +13,8 @@ momentum m supplies a factor 1 / (1 - m), its *memory* in rounds, and the inner 
 
 Momentum begins at zero, so a run of a few rounds attains only about 0.87 of its memory on average.
 
-Under outer momentum the inner optimizer forgets sooner, since the delays of two averages add up.
+Under outer momentum the inner optimizer forgets sooner, since the delays of two averages add up. With the
+flattened outer step, `inner_options` also suits the rest of it to a member's part of the batch.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ from typing import Any
 from torch.optim import SGD, Optimizer
 
 ADAPTIVE_OPTIMIZERS = ("adam", "adamw", "accum-adam", "accum-adamw", "muon")
+DECOUPLED_OPTIMIZERS = ("adamw", "accum-adamw", "muon")
+"""Those whose weight decay is not part of the gradient."""
 NOISE_SHARE = 2 / 3
 """Of the second moment of a whole batch's gradient. With this value two members and a period of 1 reach one machine's
 loss, and not a lower one, so the gain only makes up for their smaller batches."""
@@ -39,6 +42,7 @@ MOST_STRIDE = 16
 """The most of the job's steps that a group takes at once."""
 INNER_BETA = 0.5
 INNER_MUON_MOMENTUM = 0.8
+HIGHEST_SECOND_BETA = 0.999
 
 
 def is_adaptive_optimizer(optimizer: str | Optimizer) -> bool:
@@ -89,10 +93,20 @@ def lr_factor(share: int, batch: int, momentum: float = 0.0, rounds: float = inf
     return min(LARGEST_LR_FACTOR, gain(batch / max(1, share)) / attained_memory(momentum, rounds))
 
 
-def inner_decays(options: Mapping[str, Any], momentum: float) -> dict[str, Any]:
-    """Those of an adaptive optimizer's `options` that depend on the outer `momentum`, with their values under it."""
+def inner_options(options: Mapping[str, Any], momentum: float, parts: float = 1) -> dict[str, Any]:
+    """Those of an adaptive optimizer's `options` that depend on the group, with their values for a member that has one
+    of so many `parts` of the batch, under this outer `momentum`.
+
+    The second moment averages as many samples as on one machine. Weight decay has no noise, so the `gain` that makes
+    up for noise must not lengthen it. An embedding's raised rate loses that gain too, or the members would drift apart.
+    """
     first, second = options["betas"]
-    decays: dict[str, Any] = {"betas": (min(first, INNER_BETA) if momentum else first, second)}
+    second = max(second, min(second ** (1 / parts), HIGHEST_SECOND_BETA))
+    changed: dict[str, Any] = {"betas": (min(first, INNER_BETA) if momentum else first, second)}
     if "momentum" in options:
-        decays["momentum"] = min(options["momentum"], INNER_MUON_MOMENTUM) if momentum else options["momentum"]
-    return decays
+        changed["momentum"] = min(options["momentum"], INNER_MUON_MOMENTUM) if momentum else options["momentum"]
+    if "weight_decay" in options:
+        changed["weight_decay"] = options["weight_decay"] / gain(parts)
+    if (factor := options.get("embedding_factor")) is not None:
+        changed["embedding_factor"] = max(min(factor, 1.0), factor / gain(parts))
+    return changed

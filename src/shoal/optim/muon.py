@@ -70,10 +70,9 @@ class Muon(optim.Optimizer):
         head_factor: float = 1.0,
     ) -> None:
         defaults = {"lr": lr, "weight_decay": weight_decay, "momentum": momentum, "betas": betas, "eps": eps}
-        super().__init__(params, defaults)
+        super().__init__(params, defaults | {"embedding_factor": embedding_factor, "head_factor": head_factor})
         self._matrices: dict[Tensor, list[tuple[int, int, int]]] = {}
-        self._factors = {"embedding": embedding_factor, "head": head_factor}
-        self._scaled: dict[Tensor, list[tuple[int, int, float]]] = {}
+        self._roles: dict[Tensor, list[tuple[int, int, str]]] = {}
         self._device: torch.device | None = None
 
     def compute_on(self, device: torch.device) -> None:
@@ -86,8 +85,7 @@ class Muon(optim.Optimizer):
 
     def assign_roles(self, parameter: Tensor, spans: Sequence[tuple[int, int, str]]) -> None:
         """Declare the embeddings and heads in `parameter`, as (start, size, role)."""
-        scaled = [(start, start + size, self._factors[role]) for start, size, role in spans]
-        self._scaled[parameter] = [(start, stop, factor) for start, stop, factor in scaled if factor != 1]
+        self._roles[parameter] = list(spans)
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]
@@ -103,9 +101,11 @@ class Muon(optim.Optimizer):
             state["exp_avg"], state["exp_avg_sq"] = torch.zeros_like(p), torch.zeros_like(p)
         state["step"] += 1
         p.mul_(1 - group["lr"] * group["weight_decay"])
+        spans = [(start, start + size, group[f"{role}_factor"]) for start, size, role in self._roles.get(p, ())]
+        scaled = [(start, stop, factor) for start, stop, factor in spans if factor != 1]
         end = 0
         for start, rows, columns in [*self._matrices.get(p, ()), (p.numel(), 0, 0)]:
-            for where, factor in _pieces(end, start, self._scaled.get(p, ())):
+            for where, factor in _pieces(end, start, scaled):
                 _adamw(p[where], g[where], state, where, group, factor)
             end = start + rows * columns
             if end > start:

@@ -60,8 +60,9 @@ class Block:
             parameters; gradients stay where autograd and that loop put them, and are copied into `wire`.
         home: where the parameters are stored between uses; None: see `home_of`. Strides are kept.
         update_bytes_per_element: memory traffic of one update, which determines its modelled duration.
-        hidden: names of the hidden matrices, for an optimizer or an outer step that treats them specially.
+        hidden: names of the hidden matrices, for an optimizer that treats them specially.
         roles: for such an optimizer, the name of another parameter → "embedding" or "head".
+        untied_heads: names of the heads that are no embedding.
 
     Raises:
         UserError: a parameter differs from its slice in shape, dtype or device.
@@ -78,6 +79,7 @@ class Block:
         update_bytes_per_element: float = UPDATE_BYTES_PER_ELEMENT,
         hidden: Collection[str] = (),
         roles: Mapping[str, str] | None = None,
+        untied_heads: Collection[str] = (),
     ) -> None:
         tensors = [held(p) for p in params]
         if tensors:
@@ -118,10 +120,12 @@ class Block:
         self._parameter_views = [self._view(self.x, k) for k in range(len(tensors))]
         self._home.take_in(params, self._parameter_views, lent=optimizer is None)
         self.fetch()
-        shapes = [as_matrix(v) if s.name in hidden else None for s, v in zip(spec.slices, tensors, strict=False)]
-        placed = zip(self.layout.starts, shapes, strict=False)
-        self.matrices = [(start, *shape) for start, shape in placed if shape is not None and all(shape)]
-        """The first element, the rows and the columns of each hidden matrix. Timing mode knows none."""
+        self.matrices = [
+            (start, *shape)
+            for start, piece, tensor in zip(self.layout.starts, spec.slices, tensors, strict=False)
+            if (piece.name in hidden or piece.name in untied_heads) and tensor.numel() and (shape := as_matrix(tensor))
+        ]
+        """The first element, the rows and the columns of each hidden matrix and untied head; none in timing mode."""
         self.stepper: LocalOptimizer | None = None
         options: dict[str, Any] = {}
         self.group: Callable[[], dict[str, Any]] = lambda: options
@@ -133,8 +137,9 @@ class Block:
                 p.grad = self._home.grad(p, gradient)
                 hook = partial(_call_if_alive, WeakMethod(self._accept_gradient), k, gradient)
                 p.register_post_accumulate_grad_hook(hook)
+            matrices = [as_matrix(v) if s.name in hidden else None for s, v in zip(spec.slices, tensors, strict=True)]
             outer = [(roles or {}).get(piece.name) for piece in spec.slices]
-            self.stepper = stepper = LocalOptimizer(self.x, self.layout, optimizer, shapes, self._home.keep, outer)
+            self.stepper = stepper = LocalOptimizer(self.x, self.layout, optimizer, matrices, self._home.keep, outer)
             self.group = lambda: stepper.group
 
     @classmethod

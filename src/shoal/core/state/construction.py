@@ -64,6 +64,7 @@ def make_blocks(
             update_bytes_per_element=update_bytes_per_element,
             hidden=division.hidden,
             roles=roles,
+            untied_heads=division.head - division.tied,
         )
         for spec in specs
     ]

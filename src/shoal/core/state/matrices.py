@@ -26,6 +26,8 @@ class Division:
     hidden: frozenset[str]
     embeddings: frozenset[str]
     head: frozenset[str]
+    tied: frozenset[str] = frozenset()
+    """The heads that are also embeddings."""
 
     @property
     def outer_roles(self) -> dict[str, str]:
@@ -50,7 +52,8 @@ def divide(model: nn.Module, rule: Rule = "by-place") -> Division:
         heads = _heads(model, layers, vocabularies)
     head = _names(model, heads)
     embeddings = _names(model, tables) - head
-    return Division(hidden=_names(model, layers) - head - embeddings, embeddings=embeddings, head=head)
+    hidden = _names(model, layers) - head - embeddings
+    return Division(hidden=hidden, embeddings=embeddings, head=head, tied=head & _names(model, tables))
 
 
 def describe(model: nn.Module, rule: Rule) -> str:

@@ -19,7 +19,7 @@ from shoal.data import Drawn, Leases, samples_at
 from shoal.data.leases import Span, joined
 from shoal.mixing import Mixing, Traits, adaptive, mixing_of
 from shoal.mixing.capabilities import EarlyHead
-from shoal.mixing.group_rule import inner_decays, is_adaptive_optimizer, lr_factor
+from shoal.mixing.group_rule import DECOUPLED_OPTIMIZERS, inner_options, is_adaptive_optimizer, lr_factor
 from shoal.optim import LearningRate
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.division import divide
@@ -120,7 +120,7 @@ class Trainer:
         """Which samples each worker takes."""
         self.skipped_steps: tuple[Span, ...] = ()
         """Ranges of steps that this worker has skipped."""
-        self._set_decays()
+        self._suit_optimizers()
 
     # --------------------------------------------------------------------------------------------------------- a step
 
@@ -214,14 +214,20 @@ class Trainer:
         for block in self._blocks.values():
             block.lr = self._rate(t) * lr_multiplier(mixing_of(self.mixing, block))
 
-    def _set_decays(self) -> None:
-        """Suit the optimizers to this epoch's outer momentum. They may come from an epoch with another."""
+    def _suit_optimizers(self) -> None:
+        """Suit the optimizers to this epoch's group. They may come from an epoch with another."""
         job = self.pipeline.job
         options = job.options.get("optim")
-        if is_adaptive_optimizer(job.optimizer.name) and options is not None:
-            for block in self._blocks.values():
-                momentum = adaptive.momentum_of(mixing_of(self.mixing, block))
-                block.group().update(inner_decays(dict(options), momentum))
+        if options is None or not is_adaptive_optimizer(job.optimizer.name):
+            return
+        parts = sum(self.shares.values()) / max(1, self.shares[self.pipeline.route.name])
+        for block in self._blocks.values():
+            given = dict(options)
+            if job.optimizer.name in DECOUPLED_OPTIMIZERS:
+                given["weight_decay"] = job.optimizer.weight_decay if block.spec.decay else 0.0
+            momentum = adaptive.momentum_of(mixing_of(self.mixing, block))
+            is_flattened = momentum and job.optimizer.outer_step == "flattened"
+            block.group().update(inner_options(given, momentum, parts if is_flattened else 1))
 
     def _micro_batches(self, t: int) -> list[Sequence[int]]:
         """The micro-batches of step `t`. Empty ones belong to other devices, in plans whose replicas share devices."""
