@@ -1,6 +1,6 @@
 """What a friend is worth with GPUs and home uplinks: real losses and simulated times, so the load does not matter.
 
-    python benchmarks/worth.py train.jsonl test.jsonl --picture docs/worth.svg    # the picture needs matplotlib
+    python benchmarks/worth.py train.jsonl test.jsonl
 
 About 30 minutes on two cores, nearly all for the first part, which `--recorded-losses` skips. LoRA on distilgpt2 stands
 in for Llama 8B, with the job that `shoal finetune` chooses for 512 short records. Uplinks are scaled down by the ratio
@@ -37,8 +37,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from _worth_picture import HOME_UPLINK, draw
 from planning_time import CONFIG as LARGE_CONFIG
+from worth_picture import HOME_UPLINK
 
 from shoal import cluster as clusters
 from shoal.analysis.predict.worth import Homes
@@ -285,17 +285,15 @@ def _prepared(folder: Path, members: int, settings: Sequence[str] = ()) -> Prepa
     return prepare(folder / "train.toml", overrides=overrides, cluster_file=cluster_file, **options)
 
 
-def measure_worth(timing: Timing, machines: Mapping[str, Machine], *, drops: bool) -> dict[str, list[float]]:
-    """Device → the worth of a friend at each of the `UPLINKS`."""
+def measure_worth(timing: Timing, machines: Mapping[str, Machine], *, drops: bool) -> None:
+    """Print the worth of a friend for each device, at each of the `UPLINKS`."""
     uplinks = DROPPING_UPLINKS if drops else UPLINKS
     times = DROP_TIMES if drops else (None,)
     print(f"\n{'Mbit/s, then a fiftieth' if drops else 'Mbit/s':24}" + "".join(f"{uplink:6g}" for uplink in uplinks))
-    worth = {}
     for device in DROPPING_DEVICES if drops else machines:
         machine = machines[device]
-        worth[device] = [min(timing.worth(machine, uplink, drop_time=each) for each in times) for uplink in uplinks]
-        print(f"{device:24}" + "".join(f"{each:6.2f}" for each in worth[device]), flush=True)
-    return worth
+        worths = [min(timing.worth(machine, uplink, drop_time=each) for each in times) for uplink in uplinks]
+        print(f"{device:24}" + "".join(f"{each:6.2f}" for each in worths), flush=True)
 
 
 def time_diloco(folder: Path, unit_s: float, machine: Machine) -> None:
@@ -311,7 +309,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("train", type=Path)
     parser.add_argument("test", type=Path)
-    parser.add_argument("--picture", type=Path)
     parser.add_argument("--keep", type=Path, help="a folder for the runs; those that it has are not repeated")
     parser.add_argument("--recorded-losses", action="store_true", help="take those of an earlier run; train nothing")
     options = parser.parse_args()
@@ -322,11 +319,9 @@ def main() -> None:
         costs = costs_of(RECORDED_LOSSES if options.recorded_losses else measure_losses(folder))
         machines = plan_machines(folder)
         timing = Timing(_unit_s(folder), _prepared(folder, 2), costs)
-        worth = measure_worth(timing, machines, drops=False)
+        measure_worth(timing, machines, drops=False)
         measure_worth(timing, machines, drops=True)
         time_diloco(folder, timing.unit_s, machines["RTX 4090"])
-    if options.picture is not None:
-        draw({device: dict(zip(UPLINKS, worth[device], strict=True)) for device in ("CPU", *CARDS)}, options.picture)
 
 
 if __name__ == "__main__":
