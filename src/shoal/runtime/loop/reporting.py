@@ -156,7 +156,8 @@ class Outcome:
         return self.stopped and not self.left_out
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "missing", tuple(self.missing))  # it is a list after JSON
+        object.__setattr__(self, "missing", tuple(self.missing))  # these are lists after JSON
+        object.__setattr__(self, "unreached", tuple(self.unreached))
 
 
 def except_for(unreached: Sequence[str]) -> str:
