@@ -34,6 +34,8 @@ FEWEST_ROUNDS = 32
 LOSSY_MARGIN = 1.03
 LOCAL_MARGIN = 1.1
 """The gains for which exact gradients, and equal replicas, are given up."""
+LONG_MARGIN = 1.1
+"""The further gain for `LONG_PERIODS`, whose prices rest on few runs. One slow member does not justify them."""
 LINK_LOAD = 0.9
 """The share of a link that deltas may fill; the rest is for headers, other messages and errors of measurement."""
 CODING_PASSES = 16
@@ -219,7 +221,7 @@ class Deltas(Method):
 
     @property
     def margin(self) -> float:
-        return LOCAL_MARGIN
+        return LOCAL_MARGIN * (LONG_MARGIN if self.period > PERIODS[-1] else 1.0)
 
     def step_s(self, group: Group) -> float:
         network = group.network

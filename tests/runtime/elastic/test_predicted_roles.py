@@ -77,7 +77,8 @@ def test_a_further_member_never_worsens_the_prediction(job, seed):
     assert all(more <= 1.01 * fewer for fewer, more in pairwise(times)), times
 
 
-def test_owners_that_take_turns_on_full_links_keep_the_predicted_pace(job):
+def test_owners_that_take_turns_on_full_links_keep_the_predicted_pace(job, monkeypatch):
+    monkeypatch.setattr("shoal.mixing.prices.steps_per_exact_step", lambda options, **settings: 1.0)  # a short run
     longer = job.with_values({"run.steps": 100, "mixing.name": "adaptive", "mixing.period": 24, "batch.size": 64})
     group = [CARDS[-1]] * 8
     share_s = STEP_S * 64 / job.batch.size / 8

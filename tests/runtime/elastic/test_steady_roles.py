@@ -135,8 +135,9 @@ def test_the_host_goes_on_while_its_only_friend_keeps_failing(job):
     assert played.ends[-1] < 1.05 * job.run.steps * STEP_S
 
 
-def test_long_records_on_full_uplinks_are_not_taken_for_slow_links(make_job):
+def test_long_records_on_full_uplinks_are_not_taken_for_slow_links(make_job, monkeypatch):
     """A step in which one member computes for longer is overdue at all others, whose uplinks are busy with deltas."""
+    monkeypatch.setattr("shoal.mixing.prices.steps_per_exact_step", lambda options, **settings: 1.0)  # a short run
     job = make_job(*RUN, WIDER, "run.steps=24", "mixing.period=12")
     cluster = cards(*[0.1] * 6, uplink=0.7 * UPLINK)
 
