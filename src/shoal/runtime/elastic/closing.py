@@ -3,6 +3,7 @@ whether the host wants to end the run early."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable
 from typing import Any
 
@@ -18,6 +19,8 @@ from shoal.utils.text import names
 RECONNECT_DEADLINES = 5
 """The time, in multiples of ``run.peer_deadline``, in which a member that has woken up or was started again reconnects
 to the others. Those behind routers must call it."""
+LONGEST_CALL_WAIT_S = 20.0
+"""The limit of that time after a start. The others have been calling since they lost this member."""
 MAY_HAVE_FINISHED = "the other members do not answer, and may have finished the run; looking for them"
 FINISHED_APART = "the others have finished with another model while they were cut off; this machine keeps its own"
 NOTHING_TO_END = "no other member answers, so there is nothing to end"
@@ -49,10 +52,11 @@ class RunEnding:
         self._came_to_end = self._run_options.ends_run()
         may_repeat_steps = self._unreached(local_workers) and not self._history.has_final_model
         if self._came_to_end or may_repeat_steps:
-            self._expect_others()
+            self._expect_others(LONGEST_CALL_WAIT_S)
 
-    def _expect_others(self) -> None:
-        self._expects_until = self._world.now() + RECONNECT_DEADLINES * self._member.job.run.peer_deadline
+    def _expect_others(self, longest_s: float = math.inf) -> None:
+        wait_s = min(longest_s, RECONNECT_DEADLINES * self._member.job.run.peer_deadline)
+        self._expects_until = self._world.now() + wait_s
 
     def _unreached(self, present: Iterable[Peer]) -> tuple[Peer, ...]:
         """The members that are not `present`, but may be training."""
