@@ -153,7 +153,7 @@ docs: $(READY) ## regenerate the reference and the generated parts of the guides
 
 ON_RECORDS := $(addprefix benchmarks/,batched_answers.py capped_stages.py finetune_defaults.py large_data.py lean_step.py own_script.py plan_accuracy.py pooled_friends.py pooled_recovery.py slow_link_pipeline.py with_a_friend.py)
 # These need projects that `make setup` does not install, or further data; each script says how to run it.
-WITH_PEERS := $(addprefix benchmarks/,flower.py group_worth.py learning_rate.py two_machines.py worth.py)
+WITH_PEERS := $(addprefix benchmarks/,all_weights_groups.py flower.py group_worth.py learning_rate.py two_machines.py worth.py)
 
 bench: $(READY) ## run the benchmarks; DATA=records.jsonl adds those of published models
 	@for script in $(filter-out benchmarks/_% $(ON_RECORDS) $(WITH_PEERS),$(wildcard benchmarks/*.py)); do \

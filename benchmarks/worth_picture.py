@@ -20,8 +20,8 @@ PAIRS = {
     "RTX 4090": (0.96, 0.96, 0.97, 1.11, 1.50, 1.71, 1.80),
 }
 """Device → the worth of two of them at each of the `UPLINKS`."""
-ADAPTERS = {"T4": {16: 10.37}, "RTX 4090": {4: 3.34, 8: 4.00}}
-ALL_WEIGHTS = {"RTX 3060": {16: 8.82}, "RTX 4090": {8: 5.15}}
+ADAPTERS = {"T4": {16: 14.3}, "RTX 4090": {4: 3.88, 8: 7.05}}
+ALL_WEIGHTS = {"RTX 3060": {16: 8.82, 32: 12.36}, "RTX 4090": {8: 4.96}}
 """Card → members → their worth."""
 COLOURS = {"CPU": "C0", "T4": "C1", "RTX 3060": "C2", "RTX 4090": "C3"}
 

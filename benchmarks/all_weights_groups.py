@@ -1,0 +1,148 @@
+"""What a group is worth when it trains all weights: real losses and simulated times, so the load does not matter.
+
+    python benchmarks/all_weights_groups.py gpt 4090x8 3060x16 3060x32 4090x2+3090x2+3060x4 --keep DIR
+    python benchmarks/all_weights_groups.py pretrain 4090x8 --fine-tune test.jsonl --keep DIR
+
+A row takes 2 to 10 minutes of one core. A miniature of 0.1 M parameters learns Python's source. `gpt` is the built-in
+GPT with Muon, at one machine's best rate, and `pretrain` is the job that `shoal pretrain` writes.
+
+The miniature stands in for 560 M parameters with steps of 2^20 tokens: a device takes its card's time for such a step,
+and uplinks of 20 Mbit/s are scaled by the ratio of the two models. All of that runs `FASTER` than life, because
+heartbeats do not shrink with the model.
+
+The *cost* of a group is the factor by which one machine would need fewer steps for the same loss. Its worth is its
+speed-up over the first card, divided by that.
+
+With `--fine-tune` and GSM8K's test set, each pretrained model then learns that text, to show how well it adapts.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sysconfig
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+from group_worth import cards_of, simulated
+from worth import as_flags, shoal
+
+STEP_S = {"4090": 45.0, "3090": 104.0, "3060": 290.0}
+FASTER = 25
+LARGE_MODEL = 560e6
+UPLINK_KBPS = 20e3
+PARAMETERS = {"gpt": 102_060, "pretrain": 100_000}
+REFERENCE_GFLOPS = 1.0
+"""The speed of the machine that trains alone. A card's speed follows from that machine's time."""
+HALVINGS = 2
+PACKAGES = ("asyncio", "email", "idlelib", "logging", "multiprocessing", "unittest", "xml")
+SETTINGS = ("run.precision=float32", "run.threads=1", "run.sample=0", "run.eval_every=1000000")
+FINE_TUNING = ("model.adapt.name=none", "optimizer.lr=0.003", "batch.size=16", "run.steps=96", "run.eval_batches=32")
+GPT_JOB = """\
+[model.args]
+layers = 2
+width = 60
+heads = 2
+
+[data]
+sequence = 32
+
+[batch]
+size = 64
+micro = 64
+
+[optimizer]
+name = "muon"
+lr = 0.012
+clip = 1.0
+
+[schedule]
+warmup = 30
+
+[run]
+steps = 768
+eval_batches = 32
+"""
+
+
+def cluster_text(gflops: Sequence[float], parameters: int) -> str:
+    kbps = UPLINK_KBPS * FASTER * parameters / LARGE_MODEL
+    lines = [f'defaults.within_island = {{ latency = "1 ms", bandwidth = "{kbps:.1f} kbps" }}']
+    for number, speed in enumerate(gflops):
+        lines += ["[[device]]", f'name = "pc-{number:02}"', f'speed = "{speed:.6f} GFLOP/s"', 'memory = "16 GB"']
+        lines.append(f'memory_bandwidth = "{2 * speed:.6f} GB/s"')
+    return "\n".join(lines) + "\n"
+
+
+def write_job(folder: Path, kind: str) -> None:
+    job = folder / "hosted.toml"
+    if kind == "gpt":
+        job.write_text(GPT_JOB)
+    elif not job.exists():
+        library = Path(sysconfig.get_path("stdlib"))
+        files = [file for package in PACKAGES for file in sorted((library / package).rglob("*.py"))]
+        (folder / "source.txt").write_bytes(b"".join(file.read_bytes() for file in files))
+        size = ("--size", str(PARAMETERS[kind]))
+        shoal(folder, "pretrain", "source.txt", *size, "--host", "--dry-run", "--set", "run.eval_batches=128")
+        (folder / "source.toml").rename(job)
+
+
+def race(folder: Path, parameters: int, groups: Sequence[str]) -> list[str]:
+    """Print the worths of `groups`. Returns the names of all runs."""
+    settings = as_flags(SETTINGS)
+    one = cluster_text([REFERENCE_GFLOPS], parameters)
+    *_, alone = simulated(folder, "alone", one, *settings)
+    steps = alone["step"]
+    shorter = {f"alone-{steps >> halvings}": steps >> halvings for halvings in range(1, HALVINGS + 1)}
+    losses = [alone["held_out_loss"]]
+    for name, count in shorter.items():
+        *_, summary = simulated(folder, name, one, "--steps", str(count), *settings)
+        losses.append(summary["held_out_loss"])
+    print(f"one machine, with {steps} steps and ever half of them:", ", ".join(f"{loss:.3f}" for loss in losses))
+    print(f"{'group':24}{'speed-up':>9}{'loss':>8}{'cost':>7}{'worth':>7}{'summary':>9}")
+    for group in groups:
+        times = [steps * STEP_S[card] / FASTER for card in cards_of(group)]
+        cluster = cluster_text([REFERENCE_GFLOPS * alone["seconds"] / seconds for seconds in times], parameters)
+        *_, summary = simulated(folder, group, cluster, "--open", *settings)
+        speed_up = times[0] / summary["seconds"]
+        cost = 2 ** float(np.interp(summary["held_out_loss"], losses, range(len(losses)), right=np.inf))
+        figures = f"{speed_up:9.2f}{summary['held_out_loss']:8.3f}{cost:7.2f}{speed_up / cost:7.2f}"
+        print(f"{group:24}{figures}{summary['speed_up']:9.2f}", flush=True)
+    return ["alone", *shorter, *groups]
+
+
+def fine_tuned(folder: Path, name: str, records: Path) -> float:
+    """The held-out loss on the text of `records`, after the result of the run `name` has learned it."""
+    result = folder / f"{name}-tuned.json"
+    if not result.exists():
+        problems = map(json.loads, records.read_text().splitlines())
+        text = "".join(f"{each['question']}\n{each['answer']}\n\n" for each in problems)
+        (folder / "problems.txt").write_text(text)
+        (run,) = (folder / name).glob("*/*/")
+        shoal(folder, "export", str(run), "--out", f"{name}-model")
+        words = "finetune", f"./{name}-model", "problems.txt", "--runs", f"{name}-tuned", "--json"
+        result.write_text(shoal(folder, *words, *as_flags([*SETTINGS, *FINE_TUNING])))
+        (folder / "problems.toml").unlink()
+    return json.loads(result.read_text().splitlines()[-1])["held_out_loss"]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("job", choices=PARAMETERS)
+    parser.add_argument("groups", nargs="*", help=f"cards with counts, joined by +; known: {', '.join(STEP_S)}")
+    parser.add_argument("--fine-tune", type=Path, metavar="RECORDS", help="for pretrain: GSM8K's test set")
+    parser.add_argument("--keep", type=Path, help="a folder for the runs of one job; those in it are not repeated")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as scratch:
+        folder = (options.keep or Path(scratch)).resolve()
+        folder.mkdir(parents=True, exist_ok=True)
+        write_job(folder, options.job)
+        names = race(folder, PARAMETERS[options.job], options.groups)
+        for name in names if options.fine_tune else ():
+            print(f"after fine-tuning, {name}: {fine_tuned(folder, name, options.fine_tune):.3f}", flush=True)
+
+
+if __name__ == "__main__":
+    main()
