@@ -128,15 +128,15 @@ def test_uses_name_the_steps_in_which_blocks_are_read() -> None:
     assert {(use.block, use.worker, t) for use in uses for t in range(use.first, use.last + 1)} == expected
 
 
-@pytest.mark.parametrize(("members", "width"), [(1, 4), (2, 2), (4, 1)])
-def test_a_step_mixes_four_blocks_and_a_newcomer_begins_with_one(members: int, width: int) -> None:
+@pytest.mark.parametrize(("members", "width"), [(1, 8), (2, 4), (4, 2)])
+def test_a_step_mixes_eight_blocks_and_a_newcomer_begins_with_one(members: int, width: int) -> None:
     order = order_of(44, 40, 1)
     drawn = leased(order, dict.fromkeys(NAMES[:members], BATCH // members))
     by_member = [blocks_by_step(drawn, order, member) for member in NAMES[:members]]
 
     assert all(len(steps[0]) == 1 for steps in by_member)
     assert all(len(blocks) <= width for steps in by_member for blocks in steps)
-    assert len(set().union(*(steps[-2] for steps in by_member))) == 4
+    assert len(set().union(*(steps[-2] for steps in by_member))) == 8
 
 
 def test_a_worker_begins_with_a_mix_of_the_blocks_that_it_holds() -> None:

@@ -95,7 +95,7 @@ def test_windows_divide_the_targets_whatever_the_estimate(windows: int, count: i
     assert all(0 <= start <= first <= stop <= start + sequence for start, first, stop in spans)
 
 
-@pytest.mark.parametrize(("leased", "sizes"), [(True, {1}), (False, {1, 3, 4})])
+@pytest.mark.parametrize(("leased", "sizes"), [(True, {1}), (False, {1, 6, 7})])
 def test_each_pass_has_every_window_once_and_stays_in_a_few_blocks_at_a_time(leased: bool, sizes: set[int]) -> None:
     index = Index.synthetic(blocks=7, shards=3, windows=11)
     ids_at = partial(index.ids_at, leased=leased)
@@ -110,7 +110,7 @@ def test_each_pass_has_every_window_once_and_stays_in_a_few_blocks_at_a_time(lea
         assert group[0].start <= position < group[-1].stop and index.block_at(5, position) in group
         assert sample // 11 in [block.number for block in group]
         assert {*index.shards_of([sample])} <= {*index.shards_between(5, position, position + 1, leased=leased)}
-    assert leased or len({sample // 11 for sample in ids[11:22]}) == 3
+    assert leased or len({sample // 11 for sample in ids[11:22]}) > 3
     assert [sample for start in range(0, 231, 3) for sample in ids_at(5, start, start + 3)] == ids
 
 
@@ -121,7 +121,7 @@ def test_the_order_and_the_digest_of_an_index_never_change() -> None:
         "de692e7027b435aa",
         [0, 10, 7, 4, 14, 16, 14, 13],
     )
-    assert index.ids_at(1, 2, 24)[::3] == [0, 18, 11, 6, 4, 16, 14, 12]
+    assert index.ids_at(1, 2, 24)[::3] == [0, 18, 11, 6, 4, 16, 2, 5]
 
 
 @pytest.mark.system
@@ -181,7 +181,7 @@ def test_each_line_is_either_trained_on_or_held_out(count: int, nbytes: int) -> 
 
 
 def test_only_the_first_block_is_tokenised_at_the_start_and_the_next_ones_ahead() -> None:
-    write_texts(Path("text"), 24, 25_000)
+    write_texts(Path("text"), 40, 25_000)
     corpus = load()
     index = corpus.index
 

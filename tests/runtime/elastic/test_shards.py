@@ -32,6 +32,12 @@ INDEX = Index.synthetic(blocks=12, shards=2, windows=40, sequence=32768)
 BOTH_ARRIVE = (Arrive(FIRST, 1.0), Arrive(SECOND, 1.0))
 
 
+@pytest.fixture
+def mixes_four_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The usual number would be most of a small corpus."""
+    monkeypatch.setattr(Index, "group_blocks", property(lambda index: 4))
+
+
 def corpus_bytes(index: Index) -> int:
     return sum(map(index.shard_bytes, range(len(index.shards))))
 
@@ -110,6 +116,7 @@ class SmallDisk(VirtualShardCache):
         self.most_held = max(self.most_held, len(self.held))
 
 
+@pytest.mark.usefixtures("mixes_four_blocks")
 def test_a_friend_with_a_small_disk_trains_on_more_than_it_holds() -> None:
     disk = SmallDisk(INDEX, capacity_bytes=corpus_bytes(INDEX) / 3)
     club = clubs.play(INDEX, 2, faults=BOTH_ARRIVE[:1], caches={FIRST: disk})
@@ -140,6 +147,7 @@ class Hub(VirtualShardCache):
         return "the Hub does not answer" if self._has_failed and shard not in self.held else ""
 
 
+@pytest.mark.usefixtures("mixes_four_blocks")
 def test_members_read_the_hub_and_one_that_cannot_is_served_by_a_friend() -> None:
     caches = {HOST: Hub(INDEX), FIRST: Hub(INDEX), SECOND: Hub(INDEX, failures=math.inf)}
     club = clubs.play(INDEX, 3, faults=BOTH_ARRIVE, caches=caches)
@@ -174,6 +182,7 @@ class Stalling(VirtualShardCache):
         super().put(shard, content)
 
 
+@pytest.mark.usefixtures("mixes_four_blocks")
 def test_the_others_go_on_without_a_member_that_lacks_its_next_block_until_it_has_one() -> None:
     index = Index.synthetic(blocks=24, shards=2, windows=24, sequence=512)
     club = clubs.play(index, 2, faults=BOTH_ARRIVE[:1], caches={FIRST: Stalling(index)})

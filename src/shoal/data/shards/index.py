@@ -30,8 +30,8 @@ from shoal.utils.files import write_whole
 SUFFIX = ".index"
 MOST_SKIPPED = 0.01
 """The share of a block's tokens that may be left over. Beyond it, the block gets one more window."""
-GROUP_BLOCKS = 4
-GROUP_BYTES = 1 << 28
+GROUP_BLOCKS = 8
+GROUP_BYTES = 1 << 29
 """The most blocks that are shuffled together, and the most text in them. A stored run's order depends on both."""
 TRIAL_WINDOWS = 32
 """The first windows, with which a model is built, checked and timed."""
