@@ -18,7 +18,7 @@ from __future__ import annotations
 import argparse
 import math
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -100,9 +100,9 @@ class Observer:
         self.ended_s = max(ends, default=math.inf)
         return len(ends) >= ROUNDS * self.choice["mixing"].get("period", 1)
 
-    def shares_of_time(self) -> Counter[str]:
+    def shares_of_time(self) -> dict[str, float]:
         """Kind of computation → its share of all members' time, since all train."""
-        shares = Counter[str]()
+        shares = defaultdict[str, float](float)
         for start, duration, kind in self.computations:
             within_s = min(start + duration, self.ended_s) - max(start, self.started_s)
             shares[kind] += max(0.0, within_s) / (self.ended_s - self.started_s) / self.members

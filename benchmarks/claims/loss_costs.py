@@ -124,7 +124,7 @@ def fields_text(fields: Mapping[str, object]) -> str:
 
 
 def case_of(text: str) -> Case:
-    fields = dict(field.partition("=")[::2] for field in text.split(","))
+    fields = {key: value for key, _, value in (field.partition("=") for field in text.split(","))}
     try:
         case = TypeAdapter(Case).validate_python(fields)
     except ValidationError as error:

@@ -138,7 +138,7 @@ def _doublings(ratio: float) -> float:
 
 
 @cache
-def _slopes() -> np.ndarray[Any, np.dtype[np.float64]]:
+def _slopes() -> np.ndarray[Any, np.dtype[np.floating[Any]]]:
     """Least squares over the table. The cause with the most negative slope is left out, until there is none."""
     rows = measured().deltas
     causes = np.array([_causes(run) for run, _ in rows])
