@@ -172,7 +172,8 @@ def main() -> None:
     shares = run.shares_of_time()
     print(f"all {options.members} train after {clock(run.started_s)}")
     print(f"{sum(run.choice['shares'].values())} samples per step, with {run.choice['mixing']}")
-    print("time:", ", ".join(f"{kind} {share:.1%}" for kind, share in shares.most_common(5)))
+    largest = sorted(shares, key=shares.__getitem__, reverse=True)[:5]
+    print("time:", ", ".join(f"{kind} {shares[kind]:.1%}" for kind in largest))
     uploads = sum(run.wire.uploads.values(), Counter[str]())
     print("uploads:", ", ".join(f"{kind} {size(nbytes)}" for kind, nbytes in uploads.most_common(5)))
     if shares["passes"] < LEAST_COMPUTING or run.started_s > LATEST_START_S:
