@@ -24,13 +24,13 @@ Measured on a shared machine with two cores:
 
     Of 14 blocks, 0.04 % of the tokens were skipped, and 1.01 % of the targets were masked.
 
-    order                         seeds    against a full shuffle    standard error
-    a fixed run                   0-2      +0.2 %                    1.1 %
-    a hosted run of one member    0-3      +0.4 %                    0.6 %
-    a hosted run of four          0-3      +0.2 %                    0.6 %
+    order                         against a full shuffle    standard error
+    a fixed run                   +0.83 %                   0.22 %
+    a hosted run of one member    +0.88 %                   0.30 %
+    a hosted run of four          +0.34 %                   0.27 %
 
-Only these seeds have been run, and they do not rule out a cost of over 1 %: a full shuffle's own held-out loss ranges
-from 1.72 to 1.79. With seeds 0-2, one block at a time cost 1.3 %, and 6 % if its shards were contiguous text.
+Those mix eight blocks. With four, a hosted run of one member cost 1.04 %. With three seeds, one block at a time cost
+1.3 %, and 6 % if its shards were contiguous text.
 """
 
 from __future__ import annotations
