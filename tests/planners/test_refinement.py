@@ -49,7 +49,7 @@ def seeded_cluster(random: Random) -> str:
     return cluster_text(*sites, between=f"{kbps / random.uniform(1, 4):.0f} kbps")
 
 
-@pytest.mark.parametrize("seed", some(range(50), 3))
+@pytest.mark.parametrize("seed", some([20, *range(20), *range(21, 50)], 3))
 def test_auto_never_loses_to_the_default_planner(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
     text = seeded_cluster(random)

@@ -30,8 +30,8 @@ from shoal.job.stored import leaves_codec_open
 from shoal.job.tables import Compression, Mix
 from shoal.mixing.cut_costs import CUT_CODECS, codec_steps, coded_cuts
 from shoal.mixing.explanation import description, explanation
-from shoal.mixing.job_prices import margin_of, methods_for, steps_of
-from shoal.mixing.prices import ADAPTIVE, FACTORS, POLICY_OPTIONS
+from shoal.mixing.job_prices import margin_of, methods_for, steps_of, written_method
+from shoal.mixing.prices import ADAPTIVE, FACTORS, POLICY_OPTIONS, Deltas
 from shoal.planners._attempts import Attempts, Solution
 from shoal.planners._candidates import tried
 from shoal.planners._equal_replicas import Replicas
@@ -170,11 +170,13 @@ class _Search:
     def try_whole_replicas(self, *, lossy: bool) -> None:
         """Refine the promising ones. Each result is then planned as its run will plan it.
 
-        Streamed deltas gain nothing from buckets or groups, so they are not simulated again for one of the `layouts`.
+        Streamed deltas gain nothing from buckets or groups. If they have won, they are not simulated again for one of
+        the `layouts`. Otherwise only their formula may have lost.
         """
         attempts = self._attempts
+        streams = isinstance(written_method(self.best.job), Deltas)
         for shares in promising_shares(attempts, self.layouts) if self._refiner_of else ():
-            is_priced = any(each.depth == 1 and each.shares == shares for each in self.layouts)
+            is_priced = streams and any(each.depth == 1 and each.shares == shares for each in self.layouts)
             with suppress(UserError):
                 refiner = self._refiner(shares)
                 mixing = refiner.refined(lossy=lossy, can_stream=not is_priced, rival_s=_rank(self.best))
