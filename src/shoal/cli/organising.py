@@ -81,6 +81,8 @@ def invite(
         echo(json.dumps(rows) if as_json else "\n".join(lines or ["no invitation was created here"]))
     else:
         text, fields = _new_invitation(network, parse_option("--for", lasting, seconds))
+        if network.rights.organisers().is_reserved:
+            network.await_workers()  # a new organiser's worker has yet to publish the key that signs the invitation
         echo(json.dumps(fields) if as_json else text)
 
 
