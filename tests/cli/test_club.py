@@ -37,8 +37,8 @@ def test_a_late_joiner_and_a_resumed_host_see_the_same_totals(
     started.append(host := node_a.start("host", "job.toml", "--name", "The Host", *ALL_REDUCE, "--json"))
     invitation = until(host, "invitation")["invitation"]
     started.append(first := machines("first").start("join", invitation, "--name", "Zoë", "--json"))
-    until(first, "step")
-    until(first, "step")
+    for _ in range(4):
+        until(first, "step")
     leave(first)
     late = machines("late")
     started.append(second := late.start("join", invitation, "--name", "late", "--json"))

@@ -27,6 +27,8 @@ UNCOMPRESSED = ("all-reduce", "direct", "diloco", "streaming", "decoupled")
 EVALUATION_STEPS = 0.5 * materials.HELD_OUT / materials.BATCH
 """The most that an evaluation adds to the step that it ends."""
 TOLERANCE = 1e-9
+LOSS_RESOLUTION = 1e-7
+"""A cross-entropy in float32 cannot resolve less, and a long schedule takes it to a millionth."""
 """In float64, which no lost or repeated sample passes."""
 
 
@@ -238,7 +240,7 @@ def _no_setback(played: Played) -> Iterator[str]:
     losses = {fields["step"]: fields["loss"] for fields in launch.fields("eval") if fields["step"] not in missed}
     departures = [fields["step"] for fields in launch.fields("members") if fields["left"] and schedule.method in APART]
     for (before, low), (after, high) in pairwise(sorted(losses.items())):
-        if high > low and not any(before <= step <= after for step in departures):
+        if high > low + LOSS_RESOLUTION and not any(before <= step <= after for step in departures):
             yield f"setback: the held-out loss rises from {low:.4f} at step {before} to {high:.4f} at step {after}"
 
 
