@@ -139,6 +139,10 @@ def test_a_step_mixes_eight_blocks_and_a_newcomer_begins_with_one(members: int, 
     assert len(set().union(*(steps[-2] for steps in by_member))) == 8
 
 
+def test_a_short_run_mixes_fewer_blocks() -> None:
+    assert [order_of(40, 40, passes).mixed_blocks for passes in (0.1, 0.6, 1, 3)] == [4, 6, 8, 8]
+
+
 def test_a_worker_begins_with_a_mix_of_the_blocks_that_it_holds() -> None:
     order = order_of(12, 40, 1)
     drawn = leased(order, {"a": BATCH}, {"a": Claim(held={3, 5, 8})})

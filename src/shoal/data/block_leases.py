@@ -19,6 +19,9 @@ from shoal.data.shards import Index
 MOST_SPANS = 512
 """No further pass is leased beyond about so many spans, since every report lists them. The workers share later ones."""
 
+LEAST_MIXED = 4
+"""The blocks that are mixed in a short run. A longer one mixes more, while it has at least so many such mixes."""
+
 
 @dataclass(frozen=True, slots=True)
 class BlockOrder:
@@ -28,6 +31,17 @@ class BlockOrder:
     seed: int
     batch: int
     steps: int
+
+    @property
+    def mixed_blocks(self) -> int:
+        """How many blocks the workers mix together.
+
+        Friends keep only about as much as the run has trained on. If a short run had begun many more blocks, they
+        could never finish without the host.
+        """
+        index = self.index
+        used_blocks = self.batch * self.steps * len(index.blocks) // index.windows
+        return min(index.group_blocks, max(LEAST_MIXED, used_blocks // LEAST_MIXED))
 
     def cut(self, spans: Iterable[Span]) -> Iterator[tuple[int, Span]]:
         """`spans`, cut where blocks end, each with the number of its block."""
@@ -123,7 +137,7 @@ def with_block_leases(
         for worker, queue in _divided(free, quotas, claims).items():
             claim = claims[worker]
             blocks = order.by_block(queue if is_first else sorted(queue))
-            width = math.ceil(order.index.group_blocks * shares[worker] / sum(shares.values())) if claim.has_room else 1
+            width = math.ceil(order.mixed_blocks * shares[worker] / sum(shares.values())) if claim.has_room else 1
             queues[worker] += _mixes(blocks, width, claim.held)
             claims[worker] = replace(claim, leased=(), held={*claim.held, *blocks})
         if available < length_of(rest):

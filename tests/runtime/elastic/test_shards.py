@@ -116,7 +116,6 @@ class SmallDisk(VirtualShardCache):
         self.most_held = max(self.most_held, len(self.held))
 
 
-@pytest.mark.usefixtures("mixes_four_blocks")
 def test_a_friend_with_a_small_disk_trains_on_more_than_it_holds() -> None:
     disk = SmallDisk(INDEX, capacity_bytes=corpus_bytes(INDEX) / 3)
     club = clubs.play(INDEX, 2, faults=BOTH_ARRIVE[:1], caches={FIRST: disk})
@@ -147,7 +146,6 @@ class Hub(VirtualShardCache):
         return "the Hub does not answer" if self._has_failed and shard not in self.held else ""
 
 
-@pytest.mark.usefixtures("mixes_four_blocks")
 def test_members_read_the_hub_and_one_that_cannot_is_served_by_a_friend() -> None:
     caches = {HOST: Hub(INDEX), FIRST: Hub(INDEX), SECOND: Hub(INDEX, failures=math.inf)}
     club = clubs.play(INDEX, 3, faults=BOTH_ARRIVE, caches=caches)

@@ -52,7 +52,7 @@ def leased(
         stock = stocks[peer]
         blocks = order.blocks_of(chain(*earlier[peer][0].leased(earlier[peer][1], peer))) if peer in earlier else []
         can_make_any = stock.is_origin and not stock.has_waited  # so it leaves the others the blocks that they have
-        held = blocks[: max(BLOCKS_AHEAD, order.index.group_blocks)] if can_make_any else stock.blocks
+        held = blocks[: max(BLOCKS_AHEAD, order.mixed_blocks)] if can_make_any else stock.blocks
         claims[peer] = Claim(leased=blocks, held={*held}, has_room=stock.keeps or stock.is_origin)
     return with_block_leases(balanced(drawn, order), order, claims, obtainable(order, stocks))
 
