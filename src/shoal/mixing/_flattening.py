@@ -3,8 +3,8 @@
 A few directions dominate a mean delta. They limit the length of the outer step, because the members overshoot in them,
 while all other directions move too little. With equal singular values, the step can be longer in all of those.
 
-An owner has only its chunk, so it flattens *tiles*: whole rows of one matrix. Embeddings, also if they are tied to the
-head, vectors and a row that the chunk cuts keep the plain mean.
+An owner has only its chunk, so it flattens *tiles*: whole rows of one matrix. The plain mean is kept for embeddings
+(even if tied to the head), for vectors, and for a row that the chunk cuts.
 
 Source: IsoLoCo (arXiv:2607.03011), which flattens whole hidden matrices.
 """
@@ -29,12 +29,12 @@ LEAST_SIDE = 16
 LONGEST_SIDE = 1024
 """The range of the limit on a tile's shorter side, to which the FLOPs per element are proportional."""
 FLOPS_SHARE = 0.05
-"""Of the FLOPs of the members' passes. Where batches are small, as on CPUs, smaller tiles keep flattening below it."""
+"""The FLOPs that flattening may take, as a share of those of the passes. Small batches therefore get smaller tiles."""
 TINY = 1e-30
 
 
 class Tiles:
-    """The tiles of a chunk, for a `longest_side`. The methods change a vector of that chunk in place."""
+    """The tiles of a chunk, whose shorter sides are at most `side`. The methods change its values in place."""
 
     def __init__(self, chunk: FlatRange, side: int) -> None:
         self._starts: dict[tuple[int, int], list[int]] = defaultdict(list)
@@ -82,7 +82,7 @@ def flattened(tiles: Tensor) -> Tensor:
     """`tiles` [count, rows, columns] with `GAIN` times their norms and about equal singular values."""
     if tiles.shape[1] > tiles.shape[2]:
         return flattened(tiles.mT).mT
-    a, b, c = ITERATION  # Muon's Newton-Schulz iteration
+    a, b, c = ITERATION  # as in `muon.orthogonal`, which takes one matrix and needs bfloat16
     norms = _norms(tiles)
     x = tiles / norms
     for _ in range(ITERATIONS):
@@ -92,7 +92,7 @@ def flattened(tiles: Tensor) -> Tensor:
 
 
 def flops_per_element(specs: Iterable[BlockSpec], side: int = LONGEST_SIDE) -> float:
-    """Of flattening these buckets, at most: it counts embeddings too, and every tile as large as it can be."""
+    """An upper bound on the FLOPs per element of flattening these buckets. It counts embeddings, and full tiles."""
     flops = 0.0
     numel = 0
     for piece in (piece for spec in specs for piece in spec.slices):
