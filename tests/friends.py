@@ -101,6 +101,13 @@ class Member:
             message += f": {self.process.communicate()[1]}"
         raise AssertionError(message)
 
+    def invitation(self) -> str:
+        """Waits for it, and passes over no other report: the first step may be reported earlier."""
+        seen = self._seen
+        invitation = self.until("invitation")["invitation"]
+        self._seen = seen
+        return invitation
+
     def run(self, *words: str) -> str:
         """The output of another command in this member's home; it must not need the network."""
         argv = [sys.executable, "-m", "shoal", *words]
@@ -161,7 +168,7 @@ def scenario(
     """
     relay = start("relay", "relay").until(None)["invitation"]
     first = start("first", "host", str(job), "--relay", relay, *flags, hub=True)
-    invitation = first.until("invitation")["invitation"]
+    invitation = first.invitation()
     second = start("second", "join", invitation, *flags, hub=True)  # its cache stands in for the Hub
     third = start("third", "join", invitation, *flags)
     start("fourth", "join", invitation, *flags)

@@ -106,7 +106,7 @@ def test_a_friend_behind_a_router_answers_and_is_named_when_it_fails(
     job = write_job(tmp_path)
     with friends.homes(tmp_path, "10 Mbps", forked=True) as start:
         host = start("first", "host", str(job), "--serve", *MEMORY)
-        friend = start("second", "join", host.until("invitation")["invitation"], *MEMORY)
+        friend = start("second", "join", host.invitation(), *MEMORY)
         assert len(friend.until("plan")["layers"]) == 2 and friend.until("serving")
         wanted = generated(shoal, host.home / friends.RUN, tmp_path / "model")
         for member in (host, friend):

@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 
 import miniature
 from cli.conftest import Ran
-from cli.test_joining import JOB, Machine, machines, node_a, started, until
+from cli.test_joining import JOB, Machine, machines, node_a, started, until, until_each
 from forks import Program
 
 pytestmark = pytest.mark.system
@@ -56,8 +56,10 @@ def test_a_host_waits_for_a_second_member_and_each_keeps_its_own_ledger(
     mixing = 'name = "federated", period = 2, secure = true, privacy = { clip = 0.01, noise = 2.0, epsilon = 3.5 }'
     (node_a.home / "job.toml").write_text(f"mixing = {{ {mixing} }}{JOB}")
     started.append(host := node_a.start("host", "job.toml", "--name", "a", "--json"))
-    invitation, other = until(host, "invitation")["invitation"], machines("b")
-    assert "is skipped: it needs the updates of at least 2 members" in until(host, "note")["text"]
+    reports = until_each(host, "invitation", "note")
+    invitation = reports["invitation"]["invitation"]
+    other = machines("b")
+    assert "is skipped: it needs the updates of at least 2 members" in reports["note"]["text"]
     started.append(friend := other.start("join", invitation, "--name", "b", "--json"))
     host_out, friend_out = host.communicate()[0], friend.communicate()[0]
     for machine, program, out in ((node_a, host, host_out), (other, friend, friend_out)):

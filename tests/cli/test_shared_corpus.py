@@ -68,7 +68,7 @@ def test_a_friend_gets_its_blocks_and_finishes_without_the_host(own_labs: None, 
     gate.hold(1)
     with friends.homes(tmp_path, "1 Gbps", forked=True) as start:
         host = start("host", "host", str(job))
-        invitation = host.until("invitation")["invitation"]
+        invitation = host.invitation()
         friend = start("friend", "join", invitation)
         host.until("note", says("no samples for friend"))
         host.until("note", says(INDEPENDENT))
@@ -107,7 +107,7 @@ def club(root: Path, data: str, tokens: str, *, hub: Path | None = None) -> Iter
         options = ("--size", "60k", "--tokens", tokens, "--threads", "1", "--set", 'run.peer_deadline="30 s"')
         host = friends.Member(lab, first, root / "host", "pretrain", data, *options, "--host", environment=environment)
         stack.callback(host.end)
-        invitation = host.until("invitation")["invitation"]
+        invitation = host.invitation()
         friend = friends.Member(
             lab, second, root / "friend", "join", invitation, "--threads", "1", environment=environment
         )

@@ -62,7 +62,7 @@ def test_a_slow_joiner_is_admitted_and_both_stay_within_planned_memory(
     gate.hold(1)
     with friends.homes(tmp_path, "100 Mbps") as start:
         host = start("host", "host", str(job))
-        invitation = host.until("invitation")["invitation"]
+        invitation = host.invitation()
         host.until("step")
         guest = start("guest", "join", invitation, "--allow", "gated:GPT")
         admitted = host.until("members")
