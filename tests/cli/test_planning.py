@@ -156,7 +156,7 @@ def test_predictions_are_shown_with_their_source(shoal: Shoal, job: str, tmp_pat
         "all-reduce",
         "gossip on ",
         "never agrees",
-        "rehearsal",
+        "simulated",
         "least time",
         "by formula",
         "10 Gbps",
@@ -370,13 +370,13 @@ def test_planners_side_by_side(shoal: Shoal, unlike: tuple[str, ...]) -> None:
 def test_who_has_no_plan_is_named_below_the_table(shoal: Shoal, unlike: tuple[str, ...]) -> None:
     ran = shoal("plan", *unlike, "--compare", "--planner", "even", "--planner", "manual")
     assert ran.status == 0, ran.err
-    assert "left out: manual: " in ran.out and 'least time: plan.name = "even", by rehearsal' in ran.out
+    assert "left out: manual: " in ran.out and 'least time: plan.name = "even", simulated' in ran.out
 
 
 def test_routes_that_share_devices_are_shown_as_one_pipeline(shoal: Shoal, unlike: tuple[str, ...]) -> None:
     ran = shoal("plan", *unlike, "--recipe", "zorse", "--set", "plan.groups=2", "--set", "plan.ministages=2")
     assert ran.status == 0, ran.err
-    assert "route-" not in ran.out and "of stage 0, 2" in ran.out and re.search(r"slow-0 \d .*<", ran.out)
+    assert "replica 0:" not in ran.out and "of stage 0, 2" in ran.out and re.search(r"slow-0 \d .*<", ran.out)
 
 
 def test_what_a_run_took_is_expected_next_time(shoal: Shoal, unlike: tuple[str, ...], tmp_path: Path) -> None:

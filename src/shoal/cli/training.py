@@ -79,7 +79,9 @@ ManagerAddress = Annotated[
 
 def add_to(app: typer.Typer) -> None:
     app.command(epilog=TRAIN_EXAMPLES, short_help="Train a job, one process per device.")(train)
-    app.command(epilog=SIMULATE_EXAMPLES, short_help="Simulate a job on a cluster, in virtual time.")(simulate)
+    app.command(
+        epilog=SIMULATE_EXAMPLES, short_help="Simulate a job on a cluster, with real losses and predicted times."
+    )(simulate)
 
 
 def train(

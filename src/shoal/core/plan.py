@@ -199,6 +199,11 @@ class Prediction:
     spans: tuple[Span, ...] = field(default=(), compare=False, repr=False)
     hidden_s: Mapping[str, float] = field(default_factory=dict, compare=False, repr=False)
 
+    @property
+    def source_label(self) -> str:
+        """`source` as it is printed."""
+        return "simulated" if self.source == "rehearsal" else f"by {self.source}"
+
     def bubble(self, device: str) -> float:
         """The fraction of the step in which `device` is idle; 0 for a slow device that never waits."""
         return max(0.0, 1.0 - self.loads[device].compute_s / self.step_s) if self.step_s else 0.0

@@ -171,7 +171,7 @@ class Data(Table):
     min_members: int = Field(
         default=2,
         ge=1,
-        description="A hosted run with private data waits for this many members, the host included, when it starts or"
+        description="An elastic run with private data waits for this many members, the host included, when it starts or"
         " resumes. It pauses while no more than half of that number remain.",
     )
     clients: Clients = Field(default_factory=Clients)

@@ -88,7 +88,7 @@ def _answer(answer: Answer, found: Explanation) -> str:
 def _accuracy(found: Explanation) -> str:
     assert found.replayed_s is not None
     off = abs(found.replayed_s / found.step_s - 1.0)
-    text = f"found by replaying the run in virtual time; the unchanged replay is {show_share(off)} off"
+    text = f"found by replaying the run in simulation; the unchanged replay is {show_share(off)} off"
     if found.links_measured and found.epoch is not None:
         text += "\nthe replay has the link speeds that the run's messages showed"
     elif found.links_measured:

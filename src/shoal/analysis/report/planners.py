@@ -32,7 +32,7 @@ def candidate_lines(found: Candidates, job: Job, objective: Objective, *, column
     steps, predicted = job.run.steps, best.prediction
     price = "" if best.dollars is None else f", {best.dollars * steps:.4g} $"
     took = f"{text.plural(steps, 'step')} in {text.clock(predicted.step_s * steps)}{price}"
-    lines += ["", f'least {objective}: plan.name = "{best.planner}", by {predicted.source}: {took}']
+    lines += ["", f'least {objective}: plan.name = "{best.planner}", {predicted.source_label}: {took}']
     return fitted(text.Table(HEADS, [_row(each, least_s) for each in ranked]), lines, columns, DISPENSABLE)
 
 

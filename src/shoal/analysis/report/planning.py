@@ -49,7 +49,8 @@ def plan_lines(plan: Plan, cluster: Cluster, *, unused: bool = True) -> list[str
         samples = sum(route.share for route in plan.routes)
         step = plan.prediction.step_s
         order = f"; {plan.schedule}, micro-batches of {plan.micro}" if plan.schedule else ""
-        lines.append(f"step: {text.clock(step)} ({samples / step:.3g} samples/s), by {plan.prediction.source}{order}")
+        source = plan.prediction.source_label
+        lines.append(f"step: {text.clock(step)} ({samples / step:.3g} samples/s), {source}{order}")
     return lines
 
 
@@ -132,7 +133,8 @@ def constants(plan: Plan, cluster: Cluster) -> list[str]:
 
 def _table(plan: Plan, route: Route, cluster: Cluster) -> list[str]:
     done = {name: "; ".join(stages_held(plan, route, name)) for name in dict.fromkeys(s.device for s in route.segments)}
-    return [f"{route.name}: {text.plural(route.share, 'sample')} of a step", *_loads(plan, done, cluster)]
+    heading = f"replica {plan.routes.index(route)}: {text.plural(route.share, 'sample')} of a step"
+    return [heading, *_loads(plan, done, cluster)]
 
 
 def _shared(plan: Plan, cluster: Cluster) -> list[str]:

@@ -23,8 +23,8 @@ MOST_COMPARED = 256
 """With more devices, the formulas would delay the start of a run."""
 
 
-HEADS = ("mixing", "step", "by", "computing", "traffic", "exposed", "hides", "sent", "$ a step", "formula")
-DISPENSABLE = ("formula", "traffic", "computing", "by", "sent", "exposed")
+HEADS = ("mixing", "step", "source", "computing", "traffic", "exposed", "hides", "sent", "$ a step", "formula")
+DISPENSABLE = ("formula", "traffic", "computing", "source", "sent", "exposed")
 """Columns that are dropped in a narrow terminal, in this order."""
 
 
@@ -207,7 +207,7 @@ def _setting(suggestion: Suggestion) -> str:
 def _total(each: Forecast, job: Job) -> str:
     price = "" if each.dollars is None else f", {each.dollars * job.run.steps:.4g} $"
     took = f"{text.plural(job.run.steps, 'step')} in {text.clock(each.step_s * job.run.steps)}"
-    return f"{each.choice}, by {each.source}: {took}{price}"
+    return f"{each.choice}, {each.prediction.source_label}: {took}{price}"
 
 
 def crossover_lines(chart: Crossover) -> list[str]:
@@ -241,7 +241,7 @@ def _row(each: Forecast) -> tuple[str, ...]:
     return (
         str(each.choice) + ("" if each.choice.agrees else " (never agrees)"),
         text.clock(each.step_s),
-        each.source,
+        each.prediction.source_label,
         text.clock(each.compute_s),
         "–" if made is None else text.clock(made.traffic_s),
         text.clock(each.exposed_s),

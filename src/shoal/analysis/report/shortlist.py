@@ -10,8 +10,8 @@ from shoal.analysis.report.predicting import conditions, fitted
 from shoal.job import Job
 from shoal.utils import text
 
-HEADS = ("mixing", "step", "steps to equal loss", "time to equal loss", "by", "exposed", "sent", "$ a step")
-DISPENSABLE = ("sent", "exposed", "by", "$ a step")
+HEADS = ("mixing", "step", "steps to equal loss", "time to equal loss", "source", "exposed", "sent", "$ a step")
+DISPENSABLE = ("sent", "exposed", "source", "$ a step")
 """Columns that are dropped in a narrow terminal, in this order."""
 ALONE = "alone"
 SWEEP = "--sweep also predicts the step times of the other algorithms, which can take minutes"
@@ -47,7 +47,7 @@ def _row(entry: Entry, job: Job) -> tuple[str, ...]:
         text.clock(forecast.step_s),
         "not known" if entry.steps is None else f"{entry.steps:.2f} x",
         "–" if entry.steps is None else text.clock(forecast.step_s * entry.steps * job.run.steps),
-        forecast.source,
+        forecast.prediction.source_label,
         text.clock(forecast.exposed_s),
         text.size(forecast.sent_bytes),
         "–" if forecast.dollars is None else f"{forecast.dollars:.3g}",

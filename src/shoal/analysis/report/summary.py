@@ -151,9 +151,9 @@ class Summary:
         return [f"{failure.peer}: {failure.text}" for failure in _grouped(self.failures)]
 
     def _ending(self) -> list[tuple[str, str]]:
-        virtual = " of virtual time" if self.world in ("virtual", "timing") else ""
+        simulated = " of simulated time" if self.world in ("virtual", "timing") else ""
         steps = f"{self.step:,} of {plural(self.steps, 'step')}" if self.steps else plural(self.step, "step")
-        spent = f"{steps} in {clock(self.seconds)}{virtual}" if self.steps or self.step else "before the first step"
+        spent = f"{steps} in {clock(self.seconds)}{simulated}" if self.steps or self.step else "before the first step"
         rows = [(self.status, f"{spent}, {plural(self.workers, 'worker')}")]
         lost = names(sorted({failure.peer for failure in self.failures}))
         return rows + [("lost", f"{lost}; the others continued")] * (self.status == "done" and bool(lost))

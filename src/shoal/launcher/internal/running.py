@@ -145,7 +145,7 @@ def in_virtual_time(prepared: Prepared, session: Session, *, script: Sequence[Ch
         _write_logs(prepared, rehearsal)
         failures: list[Failure] = []
         if not isinstance(rehearsal.error, KeyboardInterrupt | None):
-            failures.append(failure(rehearsal.failed or "the virtual world", rehearsal.error))
+            failures.append(failure(rehearsal.failed or "the simulator", rehearsal.error))
         status = failures[0].exit_status if failures else 0
         if signals.first is not None:
             status = 128 + signals.first

@@ -48,7 +48,7 @@ def checked(job: Job, peers: Sequence[str], *, hosted: bool, launched: bool) -> 
 
 def _check_hosted(job: Job) -> None:
     if job.data.split is not None:
-        problem = "each member of a hosted run brings its own data"
+        problem = "each member of an elastic run brings its own data"
         hint = "write data.private = true instead"
         raise job.error("data.clients", problem, hint=hint, shown=False)
     if job.data.source == "stdlib":

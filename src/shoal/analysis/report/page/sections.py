@@ -100,7 +100,7 @@ def predicted(told: Told) -> Element:
         (name, show(a), UNKNOWN if b is None else show(b), UNKNOWN if b is None or not a else f"{b / a:.3g}")
         for name, a, b, show in rows
     ]
-    return table(Table(("", f"predicted ({found.source})", _clock_of(told), "ratio"), cells))
+    return table(Table(("", f"predicted ({found.source_label})", _clock_of(told), "ratio"), cells))
 
 
 def workers(told: Told, *, slowest_first: bool = False) -> Table:

@@ -86,7 +86,7 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
         plan = member.plan
         run_options = member.run_options
         if not world.numeric:
-            raise UserError("a pooled elastic run cannot be simulated in timing mode", hint="leave out --timing")
+            raise UserError("a pool cannot be simulated in timing mode", hint="leave out --timing")
         self._own = run_options.cluster or assumed({*plan.peers, world.me})
         self._times: StageTimes | None = None
         traits = [traits_of(part) for part in job.by_mixing]
