@@ -5,12 +5,14 @@ from __future__ import annotations
 
 import hashlib
 import shutil
-from contextlib import ExitStack
+import tomllib
+from contextlib import ExitStack, suppress
 from itertools import count
 from pathlib import Path
 
 from shoal.errors import UserError
 from shoal.runtime.roster.active_runs import active_run, going, state_folder
+from shoal.runtime.scripts.terms import agree
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils import system
 
@@ -19,7 +21,7 @@ VISITED = "visited"
 
 
 class ScriptFolder:
-    """A script's run folder. Its name is a digest of the script's terms, so the same script finds it again.
+    """A script's run folder. Its name is a digest of the terms with which the script has first used it.
 
     Args:
         terms: the script's encoded description.
@@ -62,17 +64,32 @@ class ScriptFolder:
 
 
 def _host_folder(terms: str, *, resumes: bool) -> Path:
-    folder = _folder(f"{Path.cwd()} {terms}")
+    folder = _earlier_folder(terms) or _folder(f"{Path.cwd()} {terms}")
     if any(run.folder.resolve().is_relative_to(folder.resolve()) for run in going()):
         hint = "to join it, put its invitation in SHOAL_INVITATION"
         raise UserError("this script is running in this folder already", file=str(Path.cwd()), hint=hint)
     if not resumes:
         shutil.rmtree(folder)
-        folder.mkdir()
+        return _folder(f"{Path.cwd()} {terms}")
     return folder
+
+
+def _earlier_folder(terms: str) -> Path | None:
+    """The folder of a run that this script has hosted from the working folder. Its terms may be more or fewer, since
+    they depend on Shoal's version and on the time that reading the data took."""
+    for file in sorted(state_folder().glob("scripts/*/job.toml")):
+        with suppress(OSError, ValueError, KeyError, UserError):
+            stored = tomllib.loads(file.read_text(encoding="utf-8"))["model"]["args"]["terms"]
+            if file.parent.name == _name(f"{Path.cwd()} {stored}") and agree(terms, stored):
+                return file.parent
+    return None
 
 
 def _folder(key: str) -> Path:
-    folder = state_folder() / "scripts" / hashlib.sha256(key.encode(errors="replace")).hexdigest()[:16]
+    folder = state_folder() / "scripts" / _name(key)
     folder.mkdir(parents=True, exist_ok=True)
     return folder
+
+
+def _name(key: str) -> str:
+    return hashlib.sha256(key.encode(errors="replace")).hexdigest()[:16]

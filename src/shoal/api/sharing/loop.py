@@ -12,7 +12,7 @@ from torch import nn
 
 from shoal.api.sharing.member import ShareOptions
 from shoal.api.sharing.rows import Rows
-from shoal.api.sharing.steps import SharedSteps
+from shoal.api.sharing.training import SharedTraining
 from shoal.errors import UserError
 
 
@@ -42,23 +42,24 @@ class SharedLoop:
         self._optimizer = optimizer
         self._scheduler = scheduler
         self._count = steps
-        self._steps: SharedSteps | None = None
+        self._training: SharedTraining | None = None
         self.step = first
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        steps = self._steps
-        self._steps = None
-        if steps is not None:
+        training = self._training
+        self._training = None
+        if training is not None:
+            steps = training.steps
             try:
                 if kind is None and self.step < self._count and not steps.is_over:
                     steps.end(self.step)
                     steps.load_agreed(self.step + 1)
                     steps.stop_early(self.step + 1)
             finally:
-                steps.close()
+                training.close()
 
     def batches(self, loader: Any) -> Iterator[Any]:
         """This member's batch of each step that it takes part in, for as many epochs of `loader` as the steps need.
@@ -68,16 +69,17 @@ class SharedLoop:
         Raises:
             UserError: the script cannot be shared, or differs from the host's.
         """
-        if self._steps is not None:
+        if self._training is not None:
             raise UserError("this run has its data already", hint="call batches() once; it repeats the epochs itself")
         rows = Rows(loader)
         settings = {"the scheduler": self._scheduler and type(self._scheduler).__name__}
-        self._steps = steps = SharedSteps(
+        self._training = training = SharedTraining(
             self._options, self._model, self._optimizer, rows, settings, first=self.step, steps=self._count
         )
+        steps = training.steps
         own = _epochs(loader, self.step % len(loader))
         while self.step < self._count:
-            leased = steps.begin(self.step)
+            leased = training.begin(self.step)
             if steps.is_over:
                 return
             if leased is None or leased:

@@ -71,7 +71,7 @@ class LauncherProcess:
         self._listener = Listener(authkey=self._key.encode())
         self._connection: Connection | None = None
         self._is_closed = False
-        if self.is_host:
+        if self.is_host and not job_file.exists():  # a resumed run keeps its job
             tables = jobs.tables(
                 size=weights.size, is_adapter=weights.is_adapter, terms=encoded, seed=seed, steps=steps, batch=batch
             )

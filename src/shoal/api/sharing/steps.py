@@ -8,30 +8,24 @@ from __future__ import annotations
 
 import math
 import time
-from typing import Any
 
-import torch
-from torch import nn
-
-from shoal.api.sharing import description
 from shoal.api.sharing.member import LauncherProcess, ShareOptions
 from shoal.api.sharing.notes import say
-from shoal.api.sharing.rows import Rows, next_shuffle_seed
 from shoal.api.sharing.weights import TrainableWeights
 from shoal.errors import ShoalError
-from shoal.mixing.group_rule import is_adaptive_optimizer
 from shoal.runtime.scripts.channel import Answer, Order
 from shoal.runtime.scripts.terms import Terms
-from shoal.utils.text import plural
 
 COPY_SHARE = 0.01
 """A script that trains alone spends at most this share of its time on copying its weights for its worker."""
-WARM_UP_STEPS = 4
-"""An optimizer that has missed the run's beginning has no moments, and reaches its rate after so many steps."""
 
 
 class SharedSteps:
     """Keeps a script's steps in line with the run, from step `first` to `steps`.
+
+    Args:
+        batch: the positions of a step, which the members divide. One may stand for several rows.
+        seed: of the order of the rows.
 
     Attributes:
         is_shared: another member has contributed, so the script must take its weights from the run.
@@ -44,82 +38,55 @@ class SharedSteps:
     def __init__(
         self,
         options: ShareOptions,
-        model: nn.Module,
-        optimizer: Any,
-        rows: Rows,
-        settings: Terms,
+        weights: TrainableWeights,
+        terms: Terms,
         *,
+        batch: int,
+        seed: int,
         first: int,
         steps: int,
     ) -> None:
-        self._weights = TrainableWeights(model)
-        self._rows = rows
+        self._weights = weights
+        self._batch = batch
         self._steps = steps
-        own = {
-            **description.model_terms(model, self._weights),
-            **description.optimizer_terms(optimizer),
-            **settings,
-            "the total batch": rows.batch,
-            **description.data_terms(rows),
-            "the number of steps": steps,
-        }
-        self.member = LauncherProcess(
-            options, self._weights, own, steps=steps, batch=rows.batch, seed=next_shuffle_seed(), resumes=first > 0
-        )
+        self.member = LauncherProcess(options, weights, terms, steps=steps, batch=batch, seed=seed, resumes=first > 0)
         self.is_shared = not self.member.is_host or self.member.home.was_visited
         self.is_over = False
         self._has_failed = False
         """Whether the launcher has failed, so that the host's script goes on alone."""
         self._has_result = False
         self._order: Order | None = None
-        self._workers = 1
         self._began = 0.0
         self._row_count = 0
         self._loss = 0.0
         self._row_s = 0.0
         self._copy_due = 0.0
-        self._trained = first
-        """The steps that the script's optimizer has taken."""
-        self._lr_factor = 1.0
-        self._is_adaptive = is_adaptive_optimizer(optimizer)
-        self._rates: list[Any] = []
-        self._hooks = [
-            optimizer.register_step_pre_hook(self._scale_rates),
-            optimizer.register_step_post_hook(self._restore_rates),
-        ]
 
-    def begin(self, step: int) -> list[int] | None:
-        """Load the run's weights for `step`, and return its rows. They are empty if the step is idle, and None if the
-        script takes its own batch.
+    def begin(self, step: int) -> Order | None:
+        """Load the run's weights for `step`, and return its order. Without one, the step is idle if the script
+        `is_shared`, and takes the script's own batch otherwise.
 
         Raises:
             ShoalError: a friend's script is refused, or has lost the run.
         """
         order = self._order_from(step)
-        self._lr_factor = 1.0
         self._row_count = 0
         if not self.is_shared:
-            self._row_count = self._rows.batch
+            self._row_count = self._batch
         if self.is_shared and (order is None or order.step > step):
-            return []
+            return None
         self._began = time.perf_counter()
         if order is None or not self.is_shared:
             return None
         self._weights.load(self.member.vectors.local)
-        self._lr_factor = order.lr_factor if self._is_adaptive else 1.0
-        if self._trained < step:
-            self._lr_factor *= min(1.0, (self._trained + 1) / WARM_UP_STEPS)
-        rows = self._rows.at(order.spans, order.seed)
-        self._row_count = len(rows)
-        self._announce(order, len(rows))
-        return rows
+        self._row_count = sum(stop - start for start, stop in order.spans)
+        return order
 
     def end(self, step: int, loss: float = 0.0) -> None:
         """Called after the optimizer has taken `step`. It sends the change of the weights if that step was ordered."""
         if self._row_count:
             self._row_s = (time.perf_counter() - self._began) / self._row_count
             self._loss = loss if math.isfinite(loss) else self._loss
-            self._trained += 1
         if self.is_shared and self._order is not None and self._order.step == step:
             self._weights.store_change(self.member.vectors.local, self.member.vectors.result)
             self._answer(Answer(step=step + 1, result="change", loss=self._loss, row_s=self._row_s))
@@ -143,8 +110,6 @@ class SharedSteps:
                 self._answer_with_weights(done)
 
     def close(self) -> None:
-        for hook in self._hooks:
-            hook.remove()
         self.member.close(is_finished=self._has_result and not self.is_over)
 
     def _order_from(self, step: int) -> Order | None:
@@ -204,21 +169,3 @@ class SharedSteps:
         if self.is_shared or self.member.home.was_visited:
             self.is_shared = True
             self._weights.load(weights)
-
-    def _announce(self, order: Order, rows: int) -> None:
-        if order.workers != self._workers:
-            self._workers = order.workers
-            share = f"this one takes {rows} of {plural(self._rows.batch, 'row')}"
-            text = f"{order.workers} machines train, and {share}" if order.workers > 1 else "this machine trains alone"
-            say(f"from step {order.step + 1:,} on, {text}")
-
-    def _scale_rates(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        if self._lr_factor != 1.0:
-            self._rates = [group["lr"] for group in optimizer.param_groups]
-            for group in optimizer.param_groups:
-                group["lr"] = group["lr"] * self._lr_factor
-
-    def _restore_rates(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        for group, rate in zip(optimizer.param_groups, self._rates, strict=False):
-            group["lr"] = rate
-        self._rates = []

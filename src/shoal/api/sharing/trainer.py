@@ -18,6 +18,7 @@ from transformers import TrainerCallback
 from shoal.api.sharing.member import ShareOptions
 from shoal.api.sharing.rows import Rows
 from shoal.api.sharing.steps import SharedSteps
+from shoal.api.sharing.training import SharedTraining
 from shoal.errors import UserError
 from shoal.runtime.scripts.terms import Terms
 
@@ -75,6 +76,7 @@ class SharingCallback(TrainerCallback):
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
+        self._training: SharedTraining | None = None
         self._steps: SharedSteps | None = None
         self._rows: Rows | None = None
         self._leased: list[int] | None = None
@@ -104,9 +106,10 @@ class SharingCallback(TrainerCallback):
         self._rows = Rows(parts["train_dataloader"], args.gradient_accumulation_steps)
         optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
         settings = self._settings(state.max_steps)
-        self._steps = SharedSteps(
+        self._training = SharedTraining(
             self.options, trainer.model, optimizer, self._rows, settings, first=state.global_step, steps=state.max_steps
         )
+        self._steps = self._training.steps
 
     def on_step_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         steps = self._steps
@@ -137,7 +140,7 @@ class SharingCallback(TrainerCallback):
 
     def _batches(self, own: Iterator[Any], count: int, *arguments: Any, **keywords: Any) -> Any:
         self._losses = []
-        self._leased = None if self._steps is None else self._steps.begin(self._trainer.state.global_step)
+        self._leased = None if self._training is None else self._training.begin(self._trainer.state.global_step)
         if self._leased is None:
             return self._get_batch_samples(own, count, *arguments, **keywords)
         rows = self._rows
@@ -179,7 +182,7 @@ class SharingCallback(TrainerCallback):
 
     def _close(self) -> None:
         self._idle.close()
-        steps = self._steps
-        self._steps = None
-        if steps is not None:
-            steps.close()
+        training = self._training
+        self._training = self._steps = None
+        if training is not None:
+            training.close()

@@ -11,11 +11,23 @@ PADDING = 64
 """The vector's length is a multiple of this. Its bucket then needs no padding of its own, so the vector fills it."""
 
 
-class TrainableWeights:
-    """The trainable parameters of `model`, by their names."""
+def named_parameters(model: nn.Module, optimizer: torch.optim.Optimizer | None) -> dict[str, nn.Parameter]:
+    """The parameters of `model`, and then those that only `optimizer` has, which are named by their places in it."""
+    named = dict(model.named_parameters())
+    known = {id(parameter) for parameter in named.values()}
+    for number, group in enumerate(optimizer.param_groups if optimizer else ()):
+        for place, parameter in enumerate(group["params"]):
+            if id(parameter) not in known:
+                named[f"param_groups[{number}]['params'][{place}]"] = parameter
+    return named
 
-    def __init__(self, model: nn.Module) -> None:
-        self.named = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
+
+class TrainableWeights:
+    """The trainable parameters of `model`, and those of `optimizer` outside it, by their names."""
+
+    def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer | None = None) -> None:
+        parameters = named_parameters(model, optimizer)
+        self.named = {name: parameter for name, parameter in parameters.items() if parameter.requires_grad}
         self._sizes = [parameter.numel() for parameter in self.named.values()]
         self.size = -(-sum(self._sizes) // PADDING) * PADDING
         """The length of the vector, with its padding."""

@@ -27,6 +27,7 @@ class Order:
 
     Args:
         spans: the positions of its rows in the run's order.
+        batch: the positions that all members take in this step.
         lr_factor: for an adaptive optimizer.
         seed: as for `Mirror`.
         workers, members: the machines that train, and all that are in the run.
@@ -35,6 +36,7 @@ class Order:
 
     step: int
     spans: list[list[int]]
+    batch: int
     lr_factor: float
     seed: int
     workers: int

@@ -141,6 +141,7 @@ class _ScriptStep:
         order = Order(
             step=self._t,
             spans=[[*span] for span in trainer.drawn.spans(self._t, self._name)],
+            batch=sum(trainer.shares.values()),
             lr_factor=lr_factor(self._rows, sum(trainer.shares.values())),
             seed=int(trainer.pipeline.job.model.args["seed"]),
             workers=self._workers,

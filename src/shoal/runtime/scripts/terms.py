@@ -6,7 +6,7 @@ import base64
 import json
 import math
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import takewhile
 from operator import eq
 from typing import Any
@@ -17,7 +17,8 @@ from shoal.runtime.scripts.jobs import is_shared
 from shoal.utils.text import printable
 
 Terms = Mapping[str, Any]
-"""A name for the user → a JSON value. They are compared in their order."""
+"""A name for the user → a JSON value. They are compared in their order, as far as both scripts have them: libraries
+add settings, and slow data is sampled more thinly."""
 
 BASE_MODEL = "the base model"
 """Its value is a name and some weights. Only the weights are compared, since a copy may be in any folder."""
@@ -26,6 +27,11 @@ ROUNDING = 2**-7
 DATA_NUMBERS = "a number in the data"
 DATA_TOLERANCE = 0.05
 """They may differ by this fraction of the largest, since libraries resize images and compute features differently."""
+DIGEST = "the digest of"
+"""The names of the data's digests begin with this."""
+TOTAL_BATCH = "the total batch"
+GPUS = "the GPUs"
+"""The number that a Trainer uses. It is not compared, but explains a difference in `TOTAL_BATCH`."""
 MOST_BYTES = 1 << 24
 SHOWN = 60
 """Of a longer text, so many characters from the first difference on are shown."""
@@ -59,11 +65,30 @@ def check(job: Job, own: str | None) -> None:
         return
     if not is_shared(job):
         raise UserError("this run is not shared from a script", hint="join it with `shoal join`")
-    here, there = _decode(own), _decode(job.model.args.get("terms"))
-    for name in {**there, **here}:
-        if (values := _difference(name, here.get(name), there.get(name))) is not None:
-            problem = f"{name} differs: this script has {values[0]}, and the host's has {values[1]}"
-            raise UserError(printable(problem), hint="run the same script as the host, on the same data")
+    here = _decode(own)
+    there = _decode(job.model.args.get("terms"))
+    for name, values in _differences(here, there):
+        problem = f"{name} differs: this script has {values[0]}, and the host's has {values[1]}"
+        raise UserError(printable(problem), hint=_hint(name, here, there))
+
+
+def agree(one: str, other: str) -> bool:
+    """Whether scripts with these encoded terms could train together."""
+    return not any(_differences(_decode(one), _decode(other)))
+
+
+def _differences(here: Terms, there: Terms) -> Iterator[tuple[str, tuple[str, str]]]:
+    for name in there:
+        if name in here and name != GPUS and (values := _difference(name, here[name], there[name])) is not None:
+            yield name, values
+
+
+def _hint(name: str, here: Terms, there: Terms) -> str:
+    if name == TOTAL_BATCH and here.get(GPUS, 1) != there.get(GPUS, 1):
+        return "a Trainer multiplies its batch by the GPUs that it sees; give each process one, by CUDA_VISIBLE_DEVICES"
+    if name == DATA_NUMBERS or name.startswith(DIGEST):
+        return "run the same script on the same data, and set a seed before it splits or shuffles the data"
+    return "run the same script as the host, on the same data"
 
 
 def _difference(name: str, own: Any, other: Any) -> tuple[str, str] | None:
