@@ -27,6 +27,7 @@ def recipe_text(name: str, *, as_json: bool) -> str:
         f"{name}: {recipe.summary}",
         f"  paper    {recipe.paper}",
         f"  claim    {recipe.claim}",
+        *([f"  differs  {recipe.differences}"] if recipe.differences else []),
         f"  measure  python {recipe.benchmark}",
         *(f"  sets     {text}" for text in recipe.overrides),
     ]

@@ -17,7 +17,8 @@ ABOUT = "recipe"
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recipe:
     """The settings of a published system. `overrides` are in ``--set`` syntax: a table replaces the job's whole table,
-    while a quoted key (``"model.factory"``) replaces only that key."""
+    while a quoted key (``"model.factory"``) replaces only that key. `differences` says where Shoal departs from the
+    paper."""
 
     name: str
     summary: str
@@ -25,6 +26,7 @@ class Recipe:
     claim: str
     benchmark: str
     overrides: tuple[str, ...]
+    differences: str = ""
 
 
 def names() -> list[str]:
