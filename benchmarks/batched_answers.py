@@ -8,6 +8,9 @@ are greedy and in float32. They take turns, and the median counts.
 
 * equal: no answer may end before its last token, so both compute the same.
 * natural: answers end by themselves, and only Shoal takes those out of the batch.
+
+Results, as medians of three on two EPYC cores: equal answers of 32 tokens take Shoal 8.2 s, and transformers 8.5 s.
+Natural ones take 25.7 and 24.0 s, since a CPU multiplies 8 rows hardly faster than 16.
 """
 
 from __future__ import annotations

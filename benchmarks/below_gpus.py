@@ -3,6 +3,9 @@
     python benchmarks/below_gpus.py    # predicted, without a GPU: a minute or two
 
 Prints each choice and its step time relative to computation alone.
+
+Results: GPTs of up to 1.2 billion parameters that offload from 8 GiB take 1.2 to 1.3 times their computation. One of
+6.4 billion on 24 GiB takes 2.9 times.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ Encodes and decodes 16 MB of float32 in one thread, through `shoal.compress.pars
 the same tensor; speeds are medians of the ratios of their thread CPU times, so 1.0 is memory speed. Also shown: the
 torch reference of the codecs that have fused kernels, a whole exchange with error feedback, and what loading the
 kernels costs. Takes half a minute.
+
+Results on one EPYC thread, whose copy reaches 7.0 GB/s: `int8` has a speed of about 0.85, `int4` 1.2, and `top-k/0.01`
+and `rotated` 0.5 to 0.9. Loading the kernels takes 0.6 s and 45 MB.
 """
 
 from __future__ import annotations

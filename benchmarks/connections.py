@@ -4,6 +4,9 @@
     python benchmarks/connections.py homes      # in a lab of 100 Mbit/s and 20 ms: as root, about a minute
 
 On loopback both are CPU-bound, so the ratios are the worst case.
+
+Results on an EPYC: encryption costs both ends together 7.8 CPU seconds per GB, which is 12 times as much as TCP.
+Ordinary NATs connect directly, and a symmetric one through a third member.
 """
 
 from __future__ import annotations

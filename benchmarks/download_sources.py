@@ -6,6 +6,9 @@ Three hosts in a lab, 20 ms apart. The run's host has an uplink of 10 Mbit/s and
 nothing. A mock Hub sends 100 Mbit/s, which is also the friend's downlink. The friend first gets the weights with
 `huggingface_hub`, and then with `shoal join` and an empty cache. Both times run from the Hub's first request for the
 weights until the file is complete, so they leave out the start of Python.
+
+Result, measured once: `shoal join` gets the 269 MB of SmolLM2-135M in 22.5 s, and `huggingface_hub` in 22.4 s. The host
+alone would need at least 215 s.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ six steps, swapping their order every time. The first step of a turn is not coun
 contender's turn to arrive. Gossip is compared with decent-dp on each topology that both have, if it is installed
 (``pip install decent-dp==0.2.3``). Prints medians, and the median ratio of adjacent turns with its 95 % bootstrap
 interval. About three minutes.
+
+Results for two processes and 1.6 M parameters. Relative to DDP, a step takes 0.97 with the default all-reduce (on an
+EPYC), 1.04 with `collective="engine"` and 0.89 with gossip. Gossip takes 0.95 to 1.05 times as long as in decent-dp.
 """
 
 from __future__ import annotations

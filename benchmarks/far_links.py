@@ -12,6 +12,19 @@ interleaved; a step time is the mean over workers from the third step on, and th
 The four workers share this machine's cores, which distant machines would not. Expensive codecs therefore need a slower
 lab to keep pace: `--slower` scales computation, latency, queues and transfer time alike. TCP's timers do not scale, so
 the lab then uses cubic: BBR sends almost nothing for 0.2 s plus a round trip every ten seconds.
+
+Results. Losses are after 400 steps, for three seeds. The last row saturates both cores of an EPYC; with `--slower 20`
+its ratio is 1.04.
+
+                                 measured step ÷ compute   simulated loss against all-reduce
+    DDP                          5.89
+    DDP with the fp16 hook       3.64
+    all-reduce                   5.46
+    gossip                       3.66
+    gossip, int8                 1.10                      +1.5 to +3.6 %
+    all-reduce, int4                                       -0.7 to -0.2 %
+    the same, one step late                                +1.3 to +3.2 %
+    far-all-reduce               2.0                       +0.4 to +1.0 %
 """
 
 from __future__ import annotations

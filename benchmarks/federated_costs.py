@@ -6,6 +6,8 @@
 *secure*: three members sum an update of the default LoRA adapter with SecAgg+, against the forward and
 backward passes of one round. All three members' work is counted on both sides. *clients*: a simulation that samples ten
 clients in each round, for each number of clients in a process of its own.
+
+Results: SecAgg+ adds 0.2 % to a round. Two rounds with 1,000 tiny clients take 14 s and 330 MB.
 """
 
 from __future__ import annotations

@@ -8,6 +8,10 @@ train an MLP, each in its own process, from the same weights and on the same bat
 server and clients directly, the path with the least overhead. Its server evaluates; Shoal's members evaluate their own
 held-out data, whose union is the same. Bytes are those on the loopback interface. Shoal's aggregator is one of the ten,
 so it sends nine tenths as many models. Everything runs in a network namespace without a way out.
+
+Results, measured once on two EPYC cores. Accuracy is within 0.3 points of Flower's at 0.90 of its bytes, or within 0.6
+points at 0.17 with compression. A round takes 2.4 times Flower's 0.14 s, because a worker's event loop costs as much as
+its steps of 2 ms.
 """
 
 # pyright: reportMissingImports=false

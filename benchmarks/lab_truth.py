@@ -4,6 +4,8 @@
 
 Rates are IP bytes, headers included; delays are one way, measured with one clock (all hosts are this machine); TCP's
 figure is payload over the link's rate. Each goal is printed with its verdict; the exit status is 1 if one is missed.
+
+Results: rates are within 0.7 %, and latencies are up to 1 ms too high.
 """
 
 from __future__ import annotations

@@ -11,6 +11,19 @@ the steps at the default rate. It gives the other rates' *worth*, the speed-up a
 
 *Unrelated* is the loss on Python's help texts, which the model was not trained on here. A rate does harm if that is
 higher than with another rate at the same held-out loss.
+
+Results with one seed, for 48 held-out records. The half pass at 0.004 needs `--epochs 0.5`.
+
+    distilgpt2, 512 records                  SmolLM2-135M-Instruct, 256 records
+    rate            steps  loss   unrelated  rate            steps  loss   unrelated
+    untrained                     3.631      untrained                     2.938
+    0.001           64     1.668  3.909      0.001           32     0.704  2.971
+    0.002, default  64     1.538  3.957      0.002, default  16     0.743  2.971
+    0.004           32     1.642  3.968      0.002, default  32     0.671  2.998
+    0.004           64     1.482  4.125      0.004           32     0.661  3.074
+    0.008           64     1.575  4.895
+
+Twice the default is worth 1.21 and 1.10, but forgets more.
 """
 
 from __future__ import annotations

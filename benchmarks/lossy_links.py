@@ -4,6 +4,13 @@
 
 The receiver is behind a home router. Each case has a new connection, and counts from its first byte. The round trip is
 the transfer's own, so it shows the queue that other traffic would share in a router without fair queueing.
+
+Results for 100 MB, measured once. Without loss they arrive at 46.7 Mbit/s, and the round trip is 40 ms when idle. Runs
+differ widely, because a transfer whose loss rate seems to grow uses one connection for a minute.
+
+    loss     one connection   Shoal's choice   its round trip
+    0.1 %    14.1 Mbit/s      36.7 Mbit/s      115 ms
+    1 %      3.1 Mbit/s       24.0 Mbit/s      49 ms
 """
 
 from __future__ import annotations

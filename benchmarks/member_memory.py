@@ -5,6 +5,8 @@
 A host and a friend with separate homes train for three steps, in a network that has only loopback. The friend's model
 cache is empty. A member's memory is the sum over its processes of their proportional set size, so pages that forked
 processes share count once. Mapped files, such as libraries, are left out. Exits with 1 if a member exceeds its offer.
+
+Result, measured once with offers of 800 MB: the members peak at 762 and 732 MB.
 """
 
 from __future__ import annotations

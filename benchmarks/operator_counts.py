@@ -4,6 +4,9 @@
 
 LoRA of rank 16 on 512 tokens under bfloat16 autocast, without activation checkpointing. They are counted on the
 stand-in device, as ``tests/gpu/counting.py`` describes. Counts are not times.
+
+Results: in bfloat16, Shoal runs 0.88 of peft's operators, and moves 0.62 of its bytes outside the large products. With
+`nf4` the ratios are 0.94 and 0.75. Shoal waits for the GPU twice, and peft once.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ A GPT of 7 million parameters on one CPU thread, offloading to disk. Each strate
 alternate step by step so that all see the same machine load. Prints the median ratio of adjacent steps to resident
 training, the time spent in transfers, and the time that computation stalled on them. ``--fill`` and ``--long`` use a
 GPT of 2.4 million parameters with longer sequences, whose activations exceed its state.
+
+Result of `--fill`, without huge pages: 550 MB hold 4 samples, 10 with checkpointing, 56 with `offload` and 72 with
+`window`. A sample then takes 1.39, 2.30 and 2.56 times as long.
 """
 
 from __future__ import annotations

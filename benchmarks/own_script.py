@@ -12,6 +12,9 @@ The script is `_sft_script.py`, on short records. Each machine has one unpaced c
   logarithm of the steps. Times are of the whole script, with its imports and its evaluation.
 * cost: SmolLM2-135M with and without the line, at the same time. Shoal's child processes count.
 * rates: the loss of one machine after half of the steps, at multiples of the learning rate.
+
+docs/benchmarks.md has the worth. Alone, the script has equal losses with and without the line. Measured once, the line
+adds 1 to 2 % to its 13.9 CPU seconds per step, and 6 CPU seconds at the start.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ The same two halves of a GPT, 1F1B, four micro-batches of more than 20 ms of com
 thread per process, nothing slowed down. Two processes train with Shoal and two with torch; the pairs alternate step by
 step so that both see the same machine load. A step ends when both processes of its pair report it. Prints medians, and
 the median ratio of adjacent steps with its 95 % bootstrap interval.
+
+Result of 80 pairs: Shoal's step takes 1.01 times torch's.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@
 The sites have different kinds of text: table bookings, Python's language reference, and Python source code. Each takes
 the same local steps with the same batch size, alone or with federated averaging. The runs are simulated, with real
 tensors, so the losses do not depend on the machine's load.
+
+Result with distilgpt2: the joint adapter has a loss of 3.77, and the sites' own 4.07 to 4.61.
 """
 
 from __future__ import annotations

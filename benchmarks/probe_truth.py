@@ -4,6 +4,8 @@
 
 The cluster has an asymmetric link between two islands and one very slow lone host. Goals: each bandwidth within 10 %
 (of IP rate; a probe reports payload), each latency within 10 % or 1 ms, the true islands, under two minutes.
+
+Results: bandwidths are 0 to 6 % too low, latencies are up to 1.1 ms too high, and the islands are the true ones.
 """
 
 from __future__ import annotations

@@ -10,6 +10,18 @@ reward of 0.9 in two consecutive training steps.
 * friend: the same with a second machine behind a home router, 10 Mbit/s and 40 ms away, which joins at once.
 * shuffled: alone, with the rewards of each group in random order. The held-out reward must not rise.
 * trl: the settings of `alone`, which must come first, with the generation of transformers. It stops at the target.
+
+Results, measured once in float32 on Xeon cores. Times include the start, and 47 % of the held-out answers are right
+before training.
+
+                to the target     median step   right after 16 steps
+    alone       144 s, 9 steps    10.5 s        100 %
+    friend      164 s, 10 steps   9.9 s         100 %
+    trl         816 s, 9 steps    86.4 s
+    shuffled    never             12.1 s        6 %
+
+A friend does not pay on so small a job. Generating for four prompts takes two thirds as long as for eight, and the sum
+takes over a second.
 """
 
 from __future__ import annotations

@@ -12,6 +12,8 @@ is balanced. The first step is left out of the times; its loss is printed to sho
 
 Loss: the same two stages, compressed and uncompressed, with the codecs that the slow link gets. They run on loopback,
 since a link's speed does not change the result.
+
+Result, from one run: `rotated/8` raises the loss from 1.0374 to 1.0377.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
     python benchmarks/transfer_cpu.py            # half a minute; needs what a lab needs
 
 Two processes sum 12 MB over TCP in the lab, in a few buckets and in many. The lab's switch is not counted.
+
+Result, measured once on two busy cores at 500 Mbit/s: 1.1 ns per byte in 3 buckets, and 1.8 ns in 30. That is 1 ns per
+byte and 0.3 ms per message, which `plan.fuse = "auto"` charges to CPU workers. The simulator omits both.
 """
 
 from __future__ import annotations

@@ -1,9 +1,16 @@
-"""What the tricks of docs/design.md gain: `shoal finetune` with each of them turned off.
+"""What Shoal's process and library tricks gain: `shoal finetune` with each of them turned off.
 
     python benchmarks/tricks.py    about three minutes on two cores; needs Linux
 
 Each row is one command: six steps of LoRA on SmolLM2-135M with the README's data, in float32. A first command, which is
 not shown, fills the caches. The last line times iroh's copy of a message, and opens no connection.
+
+Results, measured once on two EPYC cores, whose times vary by a tenth:
+
+* Tuning malloc (`utils/malloc.py`, `utils/heap.py`): a peak of 1.13 GB instead of 1.22 GB.
+* Forking workers after the imports (`runtime/processes/forkserver.py`): 9.1 s to start and exit instead of 12.1 s.
+* Replacing "sdpa" (`models/lean/attention.py`): 1.13 GB instead of 1.16 GB, and no time on these short records.
+* Copying with `memmove` (`transport/peering/engine.py`): a copy is 156 times as fast.
 """
 
 from __future__ import annotations

@@ -13,6 +13,14 @@ is none that is faster by 0.01 % or more.
 parameters, 64 sequences of 2,048 tokens a step, in bfloat16 with activation checkpointing. Steps are simulated.
 
 `time`: hosts of four kinds, on one island and on four; seconds of CPU for the search, and steps by its estimate.
+
+Results:
+
+* quality: the integer program found no faster pipeline than `op-fence` in 97 of 100 problems.
+* clusters: the best planner is 1.0 to 1.6 times as fast as `megatron`: 1.26 on the GPUs of the HexiScale paper, and
+  1.60 on Zorse's. `op-fence` is within 6 % of the best on all. For four PCs at 100 Mbit/s, one PC that offloads beats
+  every plan.
+* time: `auto` searches for 2 to 19 s.
 """
 
 from __future__ import annotations

@@ -19,6 +19,14 @@ loss than one machine's would need this many times its steps:
 3. The same, with a link that becomes fifty times slower. The result is the worst of several moments for that. A step
    whose deltas have not all arrived counts only with the host's half of the batch.
 4. The speed-up of DiLoCo on two RTX 4090s with home uplinks. Only the fastest variant is trained.
+
+docs/benchmarks.md has the results of part 2. These are the others, with one seed.
+
+* A step of eight records takes a CPU 640 s, a T4 5.81 s, an RTX 3060 3.86 s and an RTX 4090 0.55 s.
+* One machine reaches 1.542 in 64 steps and 1.745 in 32. Two cost 1.02 with a period of 1, 1.15 with 8 and 2.18 with 32.
+* If a link of 5 to 200 Mbit/s becomes fifty times slower, two T4s are still worth 0.98 or more, and two RTX 4090s 0.91.
+* The fastest variant of DiLoCo is Streaming DiLoCo with `sign/512` and a period of 8. It is worth 1.05 with its default
+  outer optimizer, and 1.39 with a rate of 1.0 and a momentum of 0.5. Its other settings were not tuned.
 """
 
 from __future__ import annotations

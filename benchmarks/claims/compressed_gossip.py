@@ -6,6 +6,9 @@
 A small GPT on a ring of eight workers, as in the papers: both neighbours, weights of a third, 100 Mbit/s and 20 ms
 between them. Shown are ratios to uncompressed gossip in the same run: held-out loss, bytes that a worker sends,
 seconds per step (simulated).
+
+Results after 200 steps with one seed, where uncompressed gossip reaches 2.351. With `int4`, which sends 0.13 of the
+bytes, CHOCO reaches 2.364 and DeepSqueeze 2.338. CHOCO with the top 1 % sends 0.02 and reaches 2.524.
 """
 
 from __future__ import annotations

@@ -6,6 +6,13 @@
 Eight workers with 100 Mbit/s and 20 ms between them, 200 steps. SGD trains a residual CNN on handwritten digits
 (needs scikit-learn), AdamW a small GPT. Shown are ratios to plain all-reduce with the same optimizer in the same run:
 held-out loss, bytes that a worker sends, seconds per step (simulated).
+
+Results with one seed. None matches the uncompressed loss, as they do in their papers' longer runs.
+
+                            loss    uncompressed   share of bytes
+    DoubleSqueeze, sign     0.117   0.047          0.04
+    PowerSGD, rank 2        0.059   0.047          0.17
+    1-bit Adam              2.338   2.253          0.23
 """
 
 from __future__ import annotations

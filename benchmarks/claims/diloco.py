@@ -7,6 +7,9 @@ model, too), for 300 steps, with an outer step every 50. A run goes on with the 
 learning rate that is best for all-reduce. Shown are held-out losses, their ratios to all-reduce at every step and to
 one worker alone (the mean of eight that never meet), and the slowest link with which workers compute for 90 % of the
 time (simulated, 0.1 ms; computing takes 0.05 s a step). Then, how long workers wait at an outer step (simulated).
+
+Results with one seed. The loss exceeds all-reduce's by 8 to 9 % for DiLoCo, NoLoCo and Streaming DiLoCo, by 12 % for
+SparseLoCo, and by 11 % without synchronisation. The four need 50, 20, 1 and 1 Mbit/s, and all-reduce 2,000.
 """
 
 from __future__ import annotations

@@ -7,6 +7,13 @@ A GPT of five blocks (width 64) on four devices of 20 GFLOP/s, 50 Mbit/s and 40 
 row. What is computed is computed; seconds and bytes of a step are simulated. Held-out losses are after equal samples,
 with two seeds. "1F1B's steps" says after how many of its own 1F1B had the loss that a row ends with, and "sooner" how
 many times longer it took for that. Its learning rate falls until the end, so half-way it is worse than it could be.
+
+Results after 150 steps, relative to 1F1B. MAPL's paper finds learned projections better than fixed ones, in much longer
+runs.
+
+                             int8         top 10 %   fixed subspace   MAPL       PPLL
+    loss of each seed, %     +0.9, -0.1   +15, +23   +12, +7          +25, +22   +5, +10
+    sooner                   1.4          0.4        0.7              0.3        7.5
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ The numbers name testbeds, or the first seed and the one after the last. All wei
 samples of 1,024 tokens. Every planner has the devices' real memory, and may recompute or offload. *Worth* is the
 speed-up over the best single device, divided by the steps that Shoal predicts for the loss of one exact step. It knows
 no such cost for the recipe's codec, and counts it as exact.
+
+Result of `seeded`: on 50 clusters of two or three islands, `auto` was never slower than the best single device, or than
+its own plan for the best island.
 """
 
 from __future__ import annotations

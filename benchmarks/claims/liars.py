@@ -8,6 +8,9 @@ All have the least loss at one point of 14 parameters, and noisy gradients that 
 meeting every 4. Shown is what is left of the way there: the liar sends another vector than its own in every meeting.
 
 The GPT learns Python by DiLoCo, 120 steps with a meeting every 6, and the liar sends three times the opposite.
+
+Result of `--model`, with one seed: the loss is 2.98 with the plain mean, 2.54 with centred clipping and 2.56 with the
+trimmed mean. Without the liar it is 2.61.
 """
 
 from __future__ import annotations

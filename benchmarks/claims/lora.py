@@ -7,6 +7,10 @@
 
 A small GPT-2 that has learnt Python, as that of `examples/adapt` has, is adapted to English: the help texts of Python's
 own `pydoc`. Four workers share 32 samples a step. Model and text are made first, in the system's temporary folder.
+
+Results after 100 steps with one seed. The loss falls from 2.25 to 1.82 with all weights, and to 2.04 with LoRA in any
+format of the frozen weights. Averaged every 8 steps, LoRA reaches 2.07 with "plain", and 2.10 with "alternate" or
+"frozen-a". With `--far`, a step of 85 M parameters at 50 Mbit/s takes 83 s, or 1.7 s with LoRA.
 """
 
 from __future__ import annotations

@@ -9,6 +9,16 @@ The paper times a Transformer (base) with 25,000 tokens per step on three cluste
 * Assumed: the latencies, nominal rates of all links and memories, and buckets that are ready at equal intervals.
 * Fitted: the compute time, which the model needs as an input and the figure lacks. For each cluster and size it is the
   step of the alternating exponential ring, as if that hid all of its traffic. Those nine timings are not predicted.
+
+The mean error is 10 % for all-reduce, and 19 % at worst. For gossip it is 44 %. There are two causes, and a doubt:
+
+* The worst timings are impossible on the stated network. The authors' code sends 253 MB. On 32 A40s, each host sends
+  four copies in three of every five steps. At 25 Gbit/s that takes 194 ms per step, but the paper reports 110.8 ms.
+  Twice the bandwidth removes most of gossip's error, but makes all-reduce on Ethernet far too fast. A second port or
+  16-bit messages could explain that, but there is evidence of neither.
+* Shoal sends later. It checks that a step's whole gradient is finite before any update, whereas the authors' code
+  updates and sends each bucket during the backward pass.
+* The model contradicts the fit's assumption: on 16 A40s it predicts 1.39 times the paper's step for that ring.
 """
 
 from __future__ import annotations

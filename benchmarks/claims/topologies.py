@@ -13,6 +13,9 @@ workers of the joint loss is within 2 % of the way from its start to its minimum
 The paper of FMMD (Sun, Nguyen and He, 2025) claims over 80 % less training time than its baselines, clique, ring and
 minimum spanning tree (Prim). The clique here is theirs: a message from each to each. Where it says *relayed*, workers
 hand on what others sent. All figures are simulated.
+
+Results: all-reduce, the one-peer ring, the alternating exponential ring and relayed FMMD converge in 4 % of a clique's
+time. The one-peer exponential and base-(k+1) graphs take 6 to 7 %, and random matching 12 %.
 """
 
 from __future__ import annotations

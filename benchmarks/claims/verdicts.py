@@ -135,4 +135,4 @@ def _doubts(claim: Claim, name: str, figure: Figure) -> Iterator[str]:
         if not figure.control:
             yield "The test of quality has no control."
         elif holds(median(figure.control), threshold):
-            yield "The control also passes the test of quality."
+            yield "The baseline passes this test with half of its steps too, so it shows little."

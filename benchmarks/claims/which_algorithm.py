@@ -7,6 +7,15 @@ Sixteen workers in four regions train one small GPT; the last of them is half as
 and 100 Mbit/s apart, machines of a region 1 ms and 1 Gbit/s. Each row trains for as many steps as fit in the budget,
 with its own schedule over those steps, at the best of three learning rates on a separate seed. Times are simulated; the
 losses are of the workers' mean model on held-out text.
+
+Results after 60 s, with one seed. Two samples per worker put gossip at a disadvantage.
+
+    2.29           delayed gradient averaging
+    2.32 to 2.34   direct all-reduce, all-reduce in int8, Hop
+    2.42 to 2.47   BSP, DeepSqueeze, gossip, ECD, CHOCO, DCD, all-reduce
+    2.49 to 2.56   AD-PSGD, base-(k+1) gossip, SGP, D-PSGD, 1-bit Adam, PowerSGD
+    2.60 to 2.72   local SGD, OLDSGD, Oscars, Streaming DiLoCo, SSP, GradientFlow, DMSGD
+    2.77 to 3.31   DiLoCo, ASP, DoubleSqueeze
 """
 
 from __future__ import annotations

@@ -181,7 +181,7 @@ def simulate(
     runs: Runs = RUNS,
     as_json: JsonLines = False,
 ) -> None:
-    """Simulate a job: run the training code in virtual time, with the cluster's device speeds and links.
+    """Simulate a job: run the training code on a simulated clock, with the cluster's device speeds and links.
 
     Without --timing the tensors are real, and the losses are bitwise identical to those of real training.
     """

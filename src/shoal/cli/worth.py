@@ -68,8 +68,8 @@ def worth(
     overrides: Overrides = None,
     as_json: AsJson = False,
 ) -> None:
-    """Predict how much sooner a hosted run reaches the same loss with friends than alone: `shoal finetune` of MODEL, or
-    `shoal pretrain` of a new model with --size.
+    """Predict how much sooner an elastic run reaches the same loss with friends than alone: `shoal finetune` of MODEL,
+    or `shoal pretrain` of a new model with --size.
 
     Only the model's configuration and tokenizer are downloaded. The speeds of the cards come from published figures.
     """

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from shoal.planners._links import LinkCost, LinkCosts, busy_seconds
 
 HANDLING_S = 0.3e-3
-"""CPU time per message of any size (docs/benchmarks.md). The simulator omits it, and would therefore favour one bucket
+"""CPU time per message of any size (benchmarks/transfer_cpu.py). The simulator omits it, and would so favour one bucket
 per parameter."""
 
 

@@ -1,4 +1,4 @@
-"""Limits on what users give Shoal. Input past one is refused before it costs time or memory; docs/limits.md lists them.
+"""Limits on what users give Shoal. Input past one is refused before it costs time or memory.
 
 Each is far above any sensible use, so that it catches typing errors and damaged files only.
 """

@@ -3,7 +3,7 @@
 `advice` is for a job that switches from all-reduce to gossip, where each worker steps with the gradient of fewer
 samples at slightly different parameters. It draws on the experiments in Wang, Zhang, Wu and Johansson, "From Promise to
 Practice" (ICLR 2025), later tuning by its author, and Shoal's benchmarks. `of_the_job` is for any job and rests only on
-Shoal's benchmarks (docs/benchmarks.md).
+Shoal's benchmarks.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ AUTOMATIC = ("all-reduce", "direct-all-reduce", "gossip")
 everything in every step."""
 
 NEAR = "far-all-reduce"
-"""The algorithm for slow links that learns nearly as much per step as exact gradients (docs/benchmarks.md)."""
+"""The algorithm for slow links that learns nearly as much per step as exact gradients (benchmarks/far_links.py)."""
 
 NONE = "none"
 MOST_SAID = 4096

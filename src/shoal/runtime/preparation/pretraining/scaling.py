@@ -1,7 +1,22 @@
 """The scaling rules of pretraining: from a number of parameters to a shape, a length, a batch and learning rates.
 
 From about 100 M parameters on they follow nanochat (commit 92d63d4). The rules for smaller models, and AdamW's
-settings, come from trials with miniatures. docs/pretraining.md lists them.
+settings, come from trials on a CPU with up to 2.6 M parameters. No GPU has run them.
+
+* From nanochat: the shape of large models, the tokens per parameter, the batch of long runs, Muon's rate and the
+  schedule.
+* From the trials: the extra layer, heads, windows and vocabularies of small models, the batch of short runs, and the
+  rates of the embedding and the head. A batch below the reference does not lower Muon's rate.
+* The weight decay is that of "Muon is Scalable for LLM Training". The limit of four passes over a corpus is from
+  "Scaling Data-Constrained Language Models".
+
+The rules were compared once with nanochat itself, on one EPYC thread and Python's standard library. No script repeats
+that. Both sides had the same windows, layers and heads, and the best of three rates. At 529 k parameters Shoal's loss
+was 3.194 and nanochat's 3.148; at 2.56 M they were 2.896 and 2.715. By extrapolation, Shoal needs 1.11 and 1.24 times
+the tokens for the same loss, and about the same time. The larger result is noisy: a rate between Shoal's two best gave
+3.076.
+
+Row normalisation in Muon, and clipping, each saved under 2 % of the tokens, so the recipe has neither.
 """
 
 from __future__ import annotations
