@@ -14,6 +14,8 @@ endif
 # The trackers' libraries are kept apart, because other libraries import them if they can.
 TRACKERS := $(VENV)/trackers/.ready
 WINDOWS := $(VENV)/windows/.ready
+# The generator of the site is kept apart too, so that `make site` needs neither Shoal nor torch.
+ZENSICAL := $(VENV)/zensical
 
 # pip is the default, because uv does not read the mirrors in pip's configuration.
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
@@ -28,10 +30,10 @@ endif
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help train finetune adapt test test-system test-windows test-all slowest versions gpu quick all lint style types format docs bench setup setup-apart clean
+.PHONY: help train finetune adapt test test-system test-windows test-readme test-all slowest versions gpu quick all lint style types format docs site bench setup setup-apart clean
 
 help: ## show this list
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit("Shoal needs Python 3.11 or newer; say which with: make PYTHON=python3.11" if sys.version_info < (3, 11) else 0)'
@@ -61,6 +63,12 @@ $(MANAGERS): $(READY)
 $(TRACKERS): | $(firstword $(INSTALL))
 	@echo "Installing Weights & Biases, Trackio and MLflow into $(@D)"
 	@$(INSTALL) $(IGNORE_CONFLICTS) --upgrade --target $(@D) wandb trackio mlflow
+	@touch $@
+
+$(ZENSICAL)/.ready: constraints.txt | $(BIN)/python
+	@echo "Installing Zensical into $(@D)"
+	@rm -rf $(@D)
+	@$(PIP_INSTALL) --no-warn-conflicts --constraint constraints.txt --target $(@D) zensical
 	@touch $@
 
 $(WINDOWS): $(READY) tests/windows/install.py
@@ -109,6 +117,9 @@ test-system: $(MANAGERS) setup-apart ## whole runs, real processes and networks,
 test-windows: $(WINDOWS) ## the commands under Wine, alone and with a Linux host; needs root and micromamba
 	@$(call timed,CI=true $(call tier,windows,windows,2) tests/windows,750)
 
+test-readme: $(READY) ## the README's commands in fresh clones of the last commit, with a friend; needs root
+	@$(BIN)/python -m tests.house.walk $(ARGS)
+
 test-all: $(MANAGERS) setup-apart style ## both tiers and the slow checks
 	@$(MAKE) --no-print-directory -j2 types all
 
@@ -151,6 +162,10 @@ docs: $(READY) ## regenerate the reference and the generated parts of the guides
 		tests/house/test_snippets.py::test_the_example_plan_is_current \
 		tests/gpu/test_typical_plans.py::test_the_guide_has_the_plans
 
+site: $(ZENSICAL)/.ready ## build the manual as a site with search; fails on a broken link
+	@PYTHONPATH=$(abspath $(ZENSICAL)) $(BIN)/python docs/site/build.py
+	@echo "Open build/site/index.html"
+
 ON_RECORDS := $(addprefix benchmarks/,batched_answers.py capped_stages.py finetune_defaults.py large_data.py lean_step.py own_script.py plan_accuracy.py pooled_friends.py pooled_recovery.py slow_link_pipeline.py with_a_friend.py)
 # These need projects that `make setup` does not install, or further data; each script says how to run it.
 WITH_PEERS := $(addprefix benchmarks/,all_weights_groups.py flower.py group_worth.py learning_rate.py two_machines.py worth.py)
@@ -161,4 +176,4 @@ bench: $(READY) ## run the benchmarks; DATA=records.jsonl adds those of publishe
 	@for script in $(if $(DATA),$(ON_RECORDS)); do echo "== $$script"; $(BIN)/python $$script "$(DATA)" || exit 1; done
 
 clean: ## delete the virtual environment and caches
-	rm -rf $(VENV) .llama $(DURATIONS) .pytest_cache .ruff_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) .llama $(DURATIONS) build/site build/site-staging .pytest_cache .ruff_cache .hypothesis .import_linter_cache
