@@ -1,12 +1,13 @@
-"""The cells of the manual's tables of verdicts."""
+"""The text of the manual's verdicts."""
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 
-from verdicts import Claim, Figure, current_figures, load_attempts, load_claims, verdict
+from verdicts import Claim, Figure, current_figures, load_attempts, load_claims, thresholds, verdict
 
-HEADER = ("system", "the paper's claim", "experiment", "measured", "simulated", "verdict")
+KINDS = ("measured", "simulated")
 SIGNS = str.maketrans({">": "≥", "<": "≤", "=": ""})
 
 
@@ -19,33 +20,49 @@ def label(name: str, claim: Claim) -> str:
     return verdict(claim, current_figures(claim, load_attempts(name))).label
 
 
-def row(name: str, claim: Claim) -> list[str]:
-    """The cells under `HEADER`."""
+def main_figure(name: str, claim: Claim) -> str:
+    """The deciding figure with its kind, or else the first one. It is empty if the experiment has not run."""
     figures = current_figures(claim, load_attempts(name))
+    if not figures:
+        return ""
+    key = claim.get("deciding") or next(iter(thresholds(claim)))
+    kind = next(kind for kind in KINDS if key in claim.get(kind, {}))
+    return f"{key}: **{_number(figures[key].value, figures[key])}**, {kind}"
 
-    def column(kind: str) -> str:
-        stated = claim.get(kind, {}).items()
-        return "; ".join(_figure(key, figures[key], threshold) for key, threshold in stated if key in figures)
 
+def description(name: str, claim: Claim) -> Iterator[str]:
+    """The paragraphs on a claim: what the paper says, the experiment, all its figures and the verdict."""
+    figures = current_figures(claim, load_attempts(name))
+    conditions = f" Shown on: {claim['conditions']}." if "conditions" in claim else ""
+    yield f"**The paper's claim.** {claim['claim']}{conditions}"
+    if "experiment" in claim:
+        yield f"**Experiment.** {claim['experiment']} Baseline: {claim['baseline']}."
+    rows = [
+        _row(key, kind, figures[key], threshold)
+        for kind in KINDS
+        for key, threshold in claim.get(kind, {}).items()
+        if key in figures
+    ]
+    if rows:
+        yield "\n".join(["| figure | kind | value | range | threshold |", "|---|---|---|---|---|", *rows])
     found = verdict(claim, figures)
     flags = [
         f"⚠ The simulator predicts {figure.predicted:.3g} for *{key}*."
         for key, figure in figures.items()
         if figure.contradicts_simulator
     ]
-    return [
-        f"{claim['system']} (`{name}`)",
-        claim["claim"] + (f" Shown on: {claim['conditions']}." if "conditions" in claim else ""),
-        f"{claim['experiment']} Baseline: {claim['baseline']}." if "experiment" in claim else "",
-        column("measured"),
-        column("simulated"),
-        " ".join(filter(None, [f"**{found.label}**.", found.reason, *flags, claim.get("cause")])),
-    ]
+    yield " ".join(filter(None, [f"**Verdict: {found.label}.**", found.reason, *flags, claim.get("cause")]))
 
 
-def _figure(name: str, figure: Figure, threshold: str) -> str:
-    digits = 4 if 1 < figure.value < 1.05 else 3  # ratios of losses have narrow thresholds
-    text = f"{name}: **{figure.value:.{digits}g}**"
+def _row(name: str, kind: str, figure: Figure, threshold: str) -> str:
+    spread = ""
     if len(figure.runs) > 1:
-        text += f", from {min(figure.runs):.{digits}g} to {max(figure.runs):.{digits}g}"
-    return f"{text} ({threshold.translate(SIGNS)})" if threshold else text
+        spread = f"{_number(min(figure.runs), figure)} to {_number(max(figure.runs), figure)}"
+    return f"| {name} | {kind} | **{_number(figure.value, figure)}** | {spread} | {threshold.translate(SIGNS)} |"
+
+
+def _number(value: float, figure: Figure) -> str:
+    """`value` with the digits that suit `figure`. Large numbers have no exponent."""
+    digits = 4 if 1 < figure.value < 1.05 else 3  # ratios of losses have narrow thresholds
+    rounded = float(f"{value:.{digits}g}")
+    return f"{rounded:,.0f}" if rounded >= 1000 else f"{rounded:g}"

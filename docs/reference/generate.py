@@ -219,9 +219,9 @@ def commands() -> Iterator[str]:
 def recipe_table() -> Iterator[str]:
     def row(name: str) -> Row:
         recipe = recipes.load(name)
-        return f"`{name}`", recipe.summary.removesuffix(".") + ".", recipe.claim
+        return f"`{name}`", recipe.summary.removesuffix(".") + ".", recipe.claim, recipe.differences
 
-    yield table(["recipe", "method", "the paper's claim"], map(row, recipes.names()))
+    yield table(["recipe", "method", "the paper's claim", "differences from the paper"], map(row, recipes.names()))
 
 
 def claims_of(paper: str | None) -> dict[str, Claim]:
@@ -233,24 +233,28 @@ def claims_of(paper: str | None) -> dict[str, Claim]:
     return {name: claim for name, claim in load_claims().items() if paper_of(claim) == paper}
 
 
+def verdict_link(name: str, claim: Claim) -> str:
+    return f"[{verdict_tables.label(name, claim)}](reference/verdicts.md#{name})"
+
+
 def paper_verdicts(paper: str) -> Iterator[str]:
-    yield table(verdict_tables.HEADER, (verdict_tables.row(*each) for each in claims_of(paper).items()))
+    rows = [
+        (f"`{name}`", claim["claim"], verdict_tables.main_figure(name, claim), verdict_link(name, claim))
+        for name, claim in claims_of(paper).items()
+    ]
+    yield table(["name", "the paper's claim", "our figure", "verdict"], rows)
 
 
 def short_verdicts() -> Iterator[str]:
     yield verdict_tables.counts()
-    rows = [
-        (f"[{claim['system']}](reference/verdicts.md#{name})", claim["claim"], verdict_tables.label(name, claim))
-        for name, claim in claims_of(None).items()
-    ]
+    rows = [(claim["system"], claim["claim"], verdict_link(name, claim)) for name, claim in claims_of(None).items()]
     yield table(["system", "the paper's claim", "verdict"], rows)
 
 
 def experiments() -> Iterator[str]:
-    for name, claim in claims_of(None).items():
+    for name, claim in load_claims().items():
         yield f"## `{name}`"
-        _, *details = zip(verdict_tables.HEADER, verdict_tables.row(name, claim), strict=True)
-        yield "\n".join(f"* **{title.capitalize()}:** {text}" for title, text in details if text)
+        yield from verdict_tables.description(name, claim)
 
 
 def codecs() -> Iterator[str]:

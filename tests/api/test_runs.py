@@ -206,13 +206,12 @@ def test_the_examples_of_the_manual_run(job, home, capsys):
     """With the miniature and its data. test_friends.py covers hosting."""
     root = Path(__file__).parents[2]
     manual = (root / "docs" / "python.md").read_text(encoding="utf-8")
-    manual += (root / "README.md").read_text(encoding="utf-8").replace('"trained"', '"again"')
     examples = [code for code in re.findall(r"^```python\n(.*?)^```$", manual, re.M | re.S) if "host=" not in code]
-    assert len(examples) == 3
+    assert len(examples) == 2
     write_records(
         home / "bookings.jsonl", [{"question": f"name a {'very ' * n}fish", "answer": "cod"} for n in range(24)]
     )
     program = "\n".join(examples).replace("HuggingFaceTB/SmolLM2-135M-Instruct", "model")
-    exec(program.replace("examples/finetune/", ""), {})
+    exec(program, {})
     assert "stopped {'step': " in capsys.readouterr().out
-    assert (home / "trained" / "adapter_config.json").is_file() and (home / "again" / "adapter_config.json").is_file()
+    assert (home / "trained" / "adapter_config.json").is_file()

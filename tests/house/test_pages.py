@@ -1,4 +1,4 @@
-"""The manual is consistent: its links, commands and pictures exist, and the README links to every page."""
+"""The manual is consistent: its links, commands and pictures exist, and the contents link to every page."""
 
 from __future__ import annotations
 
@@ -55,9 +55,26 @@ def test_every_link_target_exists(page: Path) -> None:
             assert anchor in anchors(there), f"{page.name} links to {target}: there is no such heading"
 
 
-def test_the_readme_links_to_every_page() -> None:
-    linked = {(ROOT / target.partition("#")[0]).resolve() for target in links(ROOT / "README.md")}
-    assert {name_of(page) for page in PAGES[1:] if page.resolve() not in linked} == set()
+def test_the_contents_link_to_every_page() -> None:
+    contents = ROOT / "docs" / "README.md"
+    linked = {(contents.parent / target).resolve() for target in links(contents)}
+    assert {name_of(page) for page in PAGES if page.resolve() not in linked} == {name_of(contents)}
+
+
+@pytest.mark.parametrize(
+    "section",
+    [
+        "docs/elastic.md#let-your-friends-finish",
+        "docs/pretraining.md#with-a-club",
+        "docs/own-script.md",
+        "docs/fine-tuning.md#train-all-weights",
+        "docs/fusionllm.md#repeat-a-result",
+        "docs/promise-to-practice.md#repeat-a-result",
+        "CONTRIBUTING.md#add-a-synchronisation-algorithm",
+    ],
+)
+def test_the_readme_links_to_the_main_tasks(section: str) -> None:
+    assert section in links(ROOT / "README.md")
 
 
 def test_every_picture_is_used() -> None:

@@ -16,8 +16,9 @@ import pytest
 import forks
 
 ROOT = Path(__file__).parent.parent.parent
-GUIDES = "fine-tuning jobs elastic pools machines large-models slow-links wrapper profiling troubleshooting limits"
-GUIDES += " design federated reinforcement python lending fusionllm promise-to-practice own-script pretraining"
+GUIDES = "installation fine-tuning jobs elastic pools machines large-models slow-links wrapper profiling reference/lab"
+GUIDES += " troubleshooting limits design federated reinforcement python lending fusionllm promise-to-practice"
+GUIDES += " own-script pretraining"
 PAGES = {
     name: (ROOT / name).read_text(encoding="utf-8")
     for name in ("README.md", *(f"docs/{guide}.md" for guide in GUIDES.split()))
@@ -49,6 +50,7 @@ ELSEWHERE = {
     ),
     "shoal worth --size 560M --card 4090x8": "cli/test_pretrain_command.py::test_worth_gives_the_hours_and_the_traffic",
     'shoal chat runs/src "def train("': PRETRAINED,
+    'shoal chat runs/src-open "def train("': PRETRAINED,
     "shoal evaluate runs/src": PRETRAINED,
     "shoal export runs/src --out base": PRETRAINED,
     "shoal finetune base examples/finetune/bookings.jsonl": PRETRAINED,
@@ -85,10 +87,13 @@ ELSEWHERE = {
     ),
     "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl": COMMAND,
     "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl --resume": COMMAND,
+    "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl --set model.adapt.name=none": (
+        "cli/test_best_model.py::test_the_best_checkpoint_is_named_and_used"
+    ),
     "shoal data HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl": (
         "cli/test_interpretation.py::test_data_command_takes_a_model_and_its_data"
     ),
-    'shoal chat runs/bookings "A table for two on Friday at 8 pm"': ADAPTER,
+    'shoal chat runs/bookings-open "A table for two on Friday at 8 pm"': ADAPTER,
     "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct openai/gsm8k:main:train:1000"
     " --validation openai/gsm8k:main:test": (
         "cli/test_hub_datasets.py::test_a_run_keeps_its_commit_from_training_to_the_model_card"
@@ -97,6 +102,7 @@ ELSEWHERE = {
         "cli/test_pushing.py::test_a_push_creates_a_private_repository_without_paths_or_data"
     ),
     "shoal evaluate runs/bookings": USED,
+    "shoal evaluate runs/bookings-open": USED,
     "shoal serve runs/bookings": USED,
     "shoal train examples/finetune/job.toml": FINETUNE,
     "shoal export runs/bookings --out adapter": ADAPTER,
@@ -144,11 +150,14 @@ ELSEWHERE = {
 """Commands that are slow, wait for others or depend on the machine → a test of that subcommand with those flags."""
 SETUP = {
     "make setup": "it made the environment of this run",
+    "python3 -m venv .venv": "Python's own",
     "source .venv/bin/activate": "Python's own",
     'python -m pip install -c constraints.txt ".[hf,open]"': "make setup installs these extras in the same way",
     'python -m pip install ".[hf,open]"': "make versions installs a wheel beside other torch releases",
     'python -m pip install ".[hf,open,privacy]"': "make setup installs these extras",
     "make test": "this run",
+    "make site": "CI runs it",
+    "shoal pretrain src --time 5m --host --relay public": "make test-readme runs it, with all of the README",
     "make lint": "CI runs its parts",
     "make train": "tests run its job for fewer steps",
     "make finetune": "tests/cli/test_serve.py runs its command for fewer steps",
@@ -280,7 +289,7 @@ def test_make_train_and_ci_run_what_the_readme_says() -> None:
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
     assert "shoal train examples/first-light/job.toml" in makefile
     ci = (ROOT / ".ci" / "run").read_text(encoding="utf-8")
-    expected = ["make -j2 setup setup-apart", "make test", "make -j2 types test-system"]
+    expected = ["make -j2 setup setup-apart", "make site", "make test", "make -j2 types test-system"]
     assert re.findall(r"^make .*", ci, re.MULTILINE) == expected
     for text in (*PAGES.values(), (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")):
         for target in re.findall(r"(?:`|^    )make ([a-z-]+)", text, re.MULTILINE):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import sys
@@ -12,6 +13,7 @@ import pytest
 import torch
 
 import forks
+from house.test_readme import SMALL_JOB
 from shoal import cluster, job
 from shoal.schedule import from_torch_csv, to_torch_csv
 from shoal.simulation.lab.script import load_script
@@ -52,6 +54,23 @@ def test_the_example_corpus_works() -> None:
     inputs, targets = corpus.train.batch([3, 1])
     assert (inputs.tolist(), targets.tolist()) == ([3.0, 1.0], [9.0, 1.0])
     assert (len(corpus.held_out), corpus.baselines(), corpus.digest()) == (2, {}, "10.0")
+
+
+@pytest.mark.system
+def test_the_example_algorithm_keeps_its_workers_equal(tmp_path: Path) -> None:
+    page = ROOT / "CONTRIBUTING.md"
+    (code,) = blocks(page, "python")
+    (command,) = re.findall(r"^    (shoal simulate .*)$", page.read_text(encoding="utf-8"), re.MULTILINE)
+    folder = tmp_path / "my-job"
+    folder.mkdir()
+    (folder / "averaging.py").write_text(code, encoding="utf-8")
+    (folder / "job.toml").write_text(SMALL_JOB, encoding="utf-8")
+    (folder / "text.txt").write_text(code, encoding="utf-8")
+    done = forks.run([sys.executable, "-m", *command.split(), "--json"], cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    summary = json.loads(done.stdout.splitlines()[-1])
+    assert len(summary["digests"]) == 3
+    assert len(set(summary["digests"].values())) == 1
 
 
 def test_the_example_schedule_replays(capsys: pytest.CaptureFixture[str]) -> None:

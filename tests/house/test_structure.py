@@ -57,7 +57,7 @@ def test_the_design_lists_the_layers_dependencies_and_extras_of_pyproject() -> N
     needed = [*project["project"]["dependencies"], *(need for needs in extras.values() for need in needs)]
     reasons = design.partition("\n## Dependencies\n")[2]
     assert [need for need in needed if re.split(r"[<>=]", need)[0] not in reasons] == []
-    assert [name for name in extras if f"`{name}`" not in page("limits.md")] == []
+    assert [name for name in extras if f"`{name}`" not in page("installation.md")] == []
 
 
 def test_every_package_has_a_docstring() -> None:
