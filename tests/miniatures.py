@@ -25,6 +25,7 @@ _CONFIGS: dict[str, dict[str, Any]] = {
     "qwen3_moe": {**_EXPERTS, "num_experts": 4, "moe_intermediate_size": 96},
     "olmoe": {**_EXPERTS, "num_experts": 4},
     "gpt_oss": {**_EXPERTS, "num_local_experts": 4, "head_dim": 16, "layer_types": ["full_attention"] * 2},
+    "qwen3_5_moe_text": {"hidden_size": 64, "num_attention_heads": 4, "num_key_value_heads": 2},
     "mamba": {"hidden_size": 64, "state_size": 4},
 }
 _IDS = torch.randint(VOCAB, (2, 13), generator=torch.Generator().manual_seed(0))
@@ -43,11 +44,11 @@ def miniature(family: str, vocab: int = VOCAB, **config: Any) -> nn.Module:
 def adapted(
     family: str, dtype: torch.dtype = torch.float32, *, widen: bool = False, dropout: float = 0.0, **config: Any
 ) -> nn.Module:
-    """With an adapter that has learnt something. Its frozen weights are rounded to `dtype`, and perhaps widened."""
+    """With trained adapters, on any experts too. Its frozen weights are rounded to `dtype`, and perhaps widened."""
     model = miniature(family, **config)
     frozen = list(model.parameters())
     targets = ["in_proj", "x_proj"] if family == "mamba" else None
-    model = lora.adapt(model, rank=4, alpha=8.0, dropout=dropout, targets=targets, freeze_a=False)
+    model = lora.adapt(model, rank=4, alpha=8.0, dropout=dropout, targets=targets, freeze_a=False, experts=True)
     for parameter in frozen:
         parameter.data = parameter.data.to(dtype).to(torch.float32 if widen else dtype)
     for factor in lora.factors(model)["B"]:

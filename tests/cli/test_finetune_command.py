@@ -11,6 +11,7 @@ import pytest
 
 import shoal as package
 from cli.test_joining import machines, started, until
+from miniatures import miniature
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal import models
@@ -151,6 +152,19 @@ def test_a_run_that_was_begun_at_another_rate_resumes_with_it(home):
     folder.mkdir(parents=True)
     (folder / "job.toml").write_text(jobs.dump(jobs.load(file)))
     assert chosen(resumed_in=home / "runs")["optimizer.lr"] == 8e-4 != chosen()["optimizer.lr"]
+
+
+def test_the_choices_say_what_has_adapters_and_a_resumed_run_keeps_its_own(home):
+    miniature("mixtral", num_hidden_layers=1).save_pretrained(home / "model")
+    settings = {each.key: each for each in finetuning.choose("model", ["fish.jsonl"], trains=False)}
+    assert (
+        "adapters on 4 layers (q_proj, k_proj, v_proj, o_proj); no adapters on" in settings["model.adapt.name"].reason
+    )
+    assert settings["model.adapt.experts"].value is False
+    stored = jobs.dump(jobs.load(job_writing.write_job(list(settings.values()))))
+    (home / "runs/fish/1").mkdir(parents=True)
+    (home / "runs/fish/1/job.toml").write_text(stored.replace("experts = false\n", ""))
+    assert chosen(resumed_in=home / "runs")["model.adapt.experts"] == "legacy"
 
 
 def test_given_values_are_kept_and_the_others_adapt(home):

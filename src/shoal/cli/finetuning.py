@@ -108,6 +108,8 @@ def finetune(
     the model, the data and this machine. They are printed with a sample of what is learned, and written to a job file
     that `shoal train`, `shoal host` and `shoal data` accept.
 
+    A language model gets LoRA adapters. To train all its weights instead, add --set model.adapt.name=none.
+
     Ctrl-C saves a checkpoint and stops; the same command with --resume continues.
     """
     source = FinetuneSource(

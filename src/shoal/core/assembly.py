@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
@@ -21,7 +22,7 @@ from shoal.core.graph.layers import module_layers
 from shoal.core.tasks import load_task
 from shoal.data.packing import Packed, fill_of
 from shoal.data.tokenizer import file_of, has_tokenizer, load_tokenizer
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.model import PRETRAINED
 from shoal.models import freezing, lean, local, lora, multimodal, vocabulary
@@ -184,7 +185,7 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
     if adapt.name != "lora":
         freezing.freeze(model, patterns)
     else:
-        settings = adapt.model_dump(include={"rank", "alpha", "dropout", "targets", "routers"})
+        settings = adapt.model_dump(include={"rank", "alpha", "dropout", "targets", "routers", "experts"})
         frozen = freezing.frozen_modules(model, patterns)
         settings["spared"] = [*towers, *frozen]
         settings |= {"tokens": _new_tokens(job, corpus, model), "initial": adapt.initial and job.base / adapt.initial}
@@ -195,6 +196,7 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
         model = lora.adapt(inner, **settings, freeze_a=adapt.average == "frozen-a", whole=whole)
         if adapt.initial is not None:  # the patterns may name the adapter's own parameters
             freezing.freeze(inner, patterns)
+        _note_experts(job, model)
         plain_float = not has_placeholders(job) or job.run.precision == "float64" or may_slice(job)
         if adapt.frozen != "float32" and not (adapt.frozen == "published" and plain_float):
             placeholders.narrow(model)  # only now: `peft` rounds new adapters to the dtype of their layers
@@ -206,6 +208,13 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
     fused = job.model.has_lean_kernels and not may_slice(job) and not kernels.are_plain()
     lean.apply(model, fused=fused, labelled=labelled, fastest=job.model.kernels == "fused")
     return model
+
+
+def _note_experts(job: Job, model: nn.Module) -> None:
+    """Say what has adapters in a mixture of experts, unless the job has decided that itself."""
+    coverage = lora.coverage(model)
+    if coverage and coverage.has_experts and job.source.value(("model", "adapt", "experts")) is None:
+        warnings.warn(coverage.text, Notice, stacklevel=2)
 
 
 def frozen_towers(job: Job, model: nn.Module) -> list[str]:

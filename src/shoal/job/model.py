@@ -42,8 +42,16 @@ class Adapt(Table):
     targets: list[str] | None = Field(
         default=None,
         min_length=1,
-        examples=[["q_proj", "v_proj"]],
-        description="Name suffixes of the modules that get adapters (default: all linear layers except the last).",
+        examples=[["q_proj", "v_proj"], ["all-linear", "embed_tokens", "lm_head"]],
+        description='Name suffixes of the layers that get adapters. The default, "all-linear", is every linear layer'
+        " but the head, routers and routed experts; list it with other names to extend it.",
+    )
+    modules_to_save: list[str] | None = Field(
+        default=None,
+        min_length=1,
+        examples=[["embed_tokens", "lm_head"]],
+        description="Name suffixes of the modules that are trained in full and saved with the adapter. A tied"
+        " embedding and head stay tied.",
     )
     initial: str | None = Field(
         default=None,
@@ -54,8 +62,13 @@ class Adapt(Table):
     )
     routers: bool = Field(
         default=False,
-        description="Whether the default targets include the routers of a mixture of experts. Training them without a"
+        description="Whether the routers of a mixture of experts get adapters too. Training them without a"
         " balancing loss can send all tokens to a few experts.",
+    )
+    experts: bool | Literal["legacy"] = Field(
+        default=False,
+        description="Whether every routed expert gets adapters too, which multiplies the trained parameters and the"
+        ' traffic. "legacy" keeps the targets of a run from before 0.6.0, which differed by family.',
     )
     frozen: Literal["published", "float32", "bfloat16", "int8", "nf4"] = Field(
         default="published",

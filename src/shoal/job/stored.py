@@ -28,6 +28,7 @@ KEPT: Mapping[str, Any] = {
     "model.revision": None,
     "model.adapt.frozen": None,
     "model.adapt.routers": True,
+    "model.adapt.experts": "legacy",
     "model.kernels": "legacy",
     "model.towers": True,
     "model.share_prefixes": False,

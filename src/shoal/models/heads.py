@@ -76,12 +76,16 @@ def replaced(model: Any, task: str | None, unexpected: Collection[str]) -> list[
     return [*new, *(name for name in unexpected if not _IN_A_LAYER.search(name))]
 
 
-def trained_whole(model: nn.Module, *, classifier: bool, fresh: Sequence[str]) -> list[str]:
+def trained_whole(model: nn.Module, *, classifier: bool, fresh: Sequence[str], named: Sequence[str] = ()) -> list[str]:
     """Paths of the modules that train beside an adapter and are saved with it. Their weights are loaded.
 
-    These are a classifier's head and the modules with `fresh` parameters.
+    These are a classifier's head, the modules with `fresh` parameters, and those whose paths end as in `named`.
+
+    Raises:
+        UserError: one of `named` matches nothing, or cannot be trained in this way.
     """
     paths = _head(model) if classifier else []
+    paths += [path for path in _named_modules(model, named) if path not in paths]
     for path, module in model.named_modules():
         own = [f"{path}.{name}" for name, _ in module.named_parameters(recurse=False)]
         new = any(fnmatchcase(name, pattern) for name in own for pattern in fresh)
@@ -90,6 +94,35 @@ def trained_whole(model: nn.Module, *, classifier: bool, fresh: Sequence[str]) -
     loaded = {p for path in paths for p in model.get_submodule(path).parameters() if placeholders.is_placeholder(p)}
     placeholders.replace(model, lambda p: _loaded(p) if p in loaded else p)
     return paths
+
+
+def tied_paths(model: Any) -> list[str]:
+    """Paths of the embedding and the output head of a Hugging Face model if they are one matrix; else empty."""
+    head = model.get_output_embeddings() if hasattr(model, "can_generate") else None
+    weight = getattr(head, "weight", None)
+    if weight is None or weight is not getattr(table := model.get_input_embeddings(), "weight", None):
+        return []
+    return [path for path, module in model.named_modules() if module is table or module is head]
+
+
+def _named_modules(model: Any, names: Sequence[str]) -> list[str]:
+    """Paths of the modules that `names` end. Of a tied pair, one name stands for both."""
+    key = "model.adapt.modules_to_save"
+    holders = [path for path, module in model.named_modules() if any(True for _ in module.parameters(recurse=False))]
+    paths = list[str]()
+    for name in names:
+        found = [path for path, _ in model.named_modules() if path and f".{path}".endswith(f".{name}")]
+        if not found:
+            known = ", ".join(dict.fromkeys(path.rpartition(".")[2] for path in holders))
+            raise UserError(f"no module matches {name!r}", key=key, hint=f"modules end with {known}")
+        paths += found
+    tied = tied_paths(model) if paths else []
+    if not {*tied} & {*paths}:
+        return paths
+    if getattr(model.get_output_embeddings(), "bias", None) is not None or model.config.is_encoder_decoder:
+        problem = "peft cannot keep this model's embedding and head tied while they are trained in full"
+        raise UserError(problem, key=key, hint="name them in model.adapt.targets instead")
+    return list(dict.fromkeys([*paths, *tied]))
 
 
 def freeze_statistics(model: nn.Module) -> None:

@@ -287,7 +287,7 @@ def test_evaluation_includes_the_adapter(frozen: Kind | None) -> None:
 
 
 def test_unknown_target_modules_are_refused(folder: Path) -> None:
-    with pytest.raises(UserError, match=r"model.adapt.targets: Target modules .* not found"):
+    with pytest.raises(UserError, match=r"model.adapt.targets: no module matches 'nothing'"):
         loading.load(job_of(folder, GOSSIP, targets=["nothing"]))
 
 

@@ -18,8 +18,9 @@ from shoal.core.graph.modules.recomputing import recomputing
 from shoal.core.tasks import load_task
 from shoal.errors import UserError
 from shoal.job import Job, published
-from shoal.models import hugging_face, lean, lora, miniature, prefix_tree
+from shoal.models import heads, hugging_face, lean, lora, miniature, prefix_tree
 from shoal.models.compact import Kind, compact
+from shoal.models.lora_targets import Targets, matches
 from shoal.models.losses import IGNORE, logits_of, next_token
 from shoal.models.miniature import TOKENS, NoMiniature, describe
 from shoal.utils.copies import deep_copy
@@ -237,9 +238,12 @@ def _trainable(job: Job, model: nn.Module) -> nn.Module:
     for weight in model.parameters():
         weight.data = weight.data.bfloat16().float() if weight.is_floating_point() else weight.data
     if (adapt := job.model.adapt).name == "lora":
-        names = [f".{name}" for name, _ in model.named_modules()]
-        targets = [target for target in adapt.targets or () if any(name.endswith(f".{target}") for name in names)]
-        settings: dict[str, Any] = {"routers": adapt.routers, "spared": frozen_towers(job, model)}
+        targets = list(filter(Targets(model).named, adapt.targets or ()))  # a miniature lacks most layers
+        paths = [path for path, _ in model.named_modules()]
+        named = [name for name in adapt.modules_to_save or () if any(matches(path, name) for path in paths)]
+        settings = adapt.model_dump(include={"routers", "experts"})
+        settings["spared"] = frozen_towers(job, model)
+        settings["whole"] = heads.trained_whole(model, classifier=False, fresh=(), named=named)
         model = lora.adapt(model, rank=2, alpha=2.0, dropout=0.0, targets=targets or None, freeze_a=False, **settings)
         for factor in lora.factors(model)["B"]:
             nn.init.normal_(factor, std=0.05)

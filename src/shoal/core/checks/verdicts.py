@@ -85,9 +85,8 @@ def isolated() -> Iterator[None]:
 
 
 def _key(job: Job) -> str:
-    model = job.model.model_dump(
-        mode="json", include={"factory": True, "args": True, "towers": True, "adapt": {"name", "targets", "routers"}}
-    )
+    adapt = {"name", "targets", "routers", "experts", "modules_to_save"}
+    model = job.model.model_dump(mode="json", include={"factory": True, "args": True, "towers": True, "adapt": adapt})
     described = [_versions(), published.configuration(job), model, task_of(job), job.data.sequence]
     described.append(job.model.kernels == "fused")
     return hashlib.sha256(json.dumps(described, sort_keys=True, default=str).encode()).hexdigest()[:32]

@@ -32,8 +32,10 @@ from shoal.runtime.preparation.choices.weights import (
     choose_arrangement,
     choose_learning_rate,
     choose_trained_tokens,
+    describe_adapter,
     has_same_model,
     keep_arrangement,
+    keep_targets,
 )
 from shoal.runtime.preparation.defaults import implied_mixing
 from shoal.runtime.preparation.devices import warn_of_unusable_gpus
@@ -116,9 +118,12 @@ def choose(
             choose_packing(draft, task)
         base = loading.base_skeleton(draft.job())
         choose_adapter(draft, task, base, resumed, shares_data=shares_data)
+        keep_targets(draft, stored)
         choose_learning_rate(draft, task, base, stored_jobs)
         checked = with_checked_model(draft.job())
-        corpus = loading.preview(checked).corpus  # an adapter that does not fit the model is refused here
+        preview = loading.preview(checked)  # an adapter that does not fit the model is refused here
+    corpus = preview.corpus
+    describe_adapter(draft, preview.model)
     if not checked.data.pack:
         draft.revise("data.pack", False, "packed records might affect each other in this architecture")
     if private and (labels := getattr(corpus, "labels", None)):

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from torch import nn
+
 from shoal.core import prompts
 from shoal.core.checks import with_checked_model
 from shoal.core.inputs import has_prompts
@@ -17,7 +19,7 @@ from shoal.data.chat.formatted import Frame
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.paths import value_of
-from shoal.models import dequantized, freezing, hugging_face
+from shoal.models import dequantized, freezing, hugging_face, lora
 from shoal.models.untrained_tokens import output_head, untrained
 from shoal.runtime.preparation.arrangement import Arranger
 from shoal.runtime.preparation.choices.draft import Draft
@@ -29,6 +31,7 @@ from shoal.tasks.causal_lm import CausalLM
 from shoal.utils import added_tokens, toml
 from shoal.utils.text import count
 
+EXPERTS = "model.adapt.experts"
 SMALL_MODEL = 150e6
 """A model with fewer parameters trains all of them, if that is usual for its task."""
 NEW_MODEL_RATE = 0.4
@@ -69,13 +72,29 @@ def choose_adapter(draft: Draft, task: Task, base: Any, resumed: Job | None, *, 
         draft.default(FROZEN, "nf4", "; ".join(["the model is published in 4 bits", *hints]))
 
 
+def keep_targets(draft: Draft, stored: Job | None) -> None:
+    """A checkpoint fits only the adapters that its run began with."""
+    job = draft.job()
+    if stored is not None and job.model.adapt.name == stored.model.adapt.name == "lora" and stored.model.adapt.experts:
+        draft.default(EXPERTS, stored.model.adapt.experts, "as in the run that is resumed")
+
+
+def describe_adapter(draft: Draft, model: nn.Module) -> None:
+    """Make the job's choices say what has an adapter and what has none."""
+    if (coverage := lora.coverage(model)) is None:
+        return
+    draft.reasons["model.adapt.name"] = "; ".join(filter(None, [draft.reasons.get("model.adapt.name"), coverage.text]))
+    if coverage.has_experts:
+        draft.default(EXPERTS, False, "true gives every routed expert adapters too")
+
+
 def choose_learning_rate(draft: Draft, task: Task, model: Any, stored_jobs: Sequence[Job]) -> None:
     """Of the `stored_jobs`, one is resumed. It may have begun with the rate of an earlier version."""
     job = draft.job()
-    lora = job.model.adapt.name == "lora"
+    has_adapter = job.model.adapt.name == "lora"
     width = getattr(model.config.get_text_config(), "hidden_size", None)
-    rate, reason = task.learning_rate(width if isinstance(width, int) else None, adapter=lora)
-    if not lora and isinstance(width, int) and _is_new_language_model(job, task):
+    rate, reason = task.learning_rate(width if isinstance(width, int) else None, adapter=has_adapter)
+    if not has_adapter and isinstance(width, int) and _is_new_language_model(job, task):
         rate = NEW_MODEL_RATE / width
         reason = f"for all weights of a newly pretrained model at a width of {width:,}"
     rate = float(f"{rate:.0e}")
