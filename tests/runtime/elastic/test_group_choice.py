@@ -11,12 +11,14 @@ from runtime.elastic.crowds import BATCH, BATCH_S, HOST, LEAST_PASS_S, UPLINK_BY
 from shoal.cluster.cards import device_names
 from shoal.cluster.pass_cost import PassCost
 from shoal.core.plan import BlockSpec, Costs, ParamSlice
+from shoal.data.block_leases import BlockOrder
+from shoal.data.shards import Index
 from shoal.mixing.prices import Deltas
 from shoal.runtime.elastic.decision import decide
 from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
 from shoal.runtime.elastic.replicas.tuning import Tuner
-from shoal.runtime.elastic.reports import Compute, MemberLinks, MemberReport, Wishes
+from shoal.runtime.elastic.reports import Compute, MemberLinks, MemberReport, Stock, Wishes
 from shoal.runtime.preparation.defaults import open_defaults
 
 pytestmark = pytest.mark.system
@@ -26,10 +28,21 @@ NEWCOMER = MemberState(met=(0,) * crowds.BUCKETS)
 
 
 def decided(
-    members, card="T4", *settings, uplinks=None, speeds=None, noise=0.0, seed=0, previous=None, states=None, path=()
+    members,
+    card="T4",
+    *settings,
+    uplinks=None,
+    speeds=None,
+    noise=0.0,
+    seed=0,
+    previous=None,
+    states=None,
+    path=(),
+    corpus=None,
+    stocks=None,
 ):
     """`uplinks`, `speeds`: member → its own, as a share of the usual one. `states`: member → what it holds. `path`:
-    the ends of a very slow one."""
+    the ends of a very slow one. `stocks`: member → what it has of the `corpus`."""
     job = crowds.job_of(Crowd(members=members, settings=settings))
     random = Random(seed)
     peers = sorted(device_names(members))
@@ -47,9 +60,13 @@ def decided(
             compute=Compute(machine=peer, speed=noisy(cost.speed), pass_cost=cost, micro=BATCH),
             links=MemberLinks(near={other: (noisy(0.02), noisy(each)) for other, each in bandwidths.items()}),
             wishes=Wishes(is_host=peer == HOST),
+            stock=(stocks or {}).get(peer, Stock()),
         )
 
-    return decide({peer: report(peer) for peer in peers}, previous, ReplicaRules(job, crowds.plan_of(job)))
+    rules = ReplicaRules(job, crowds.plan_of(job))
+    if corpus is not None:
+        rules.block_order = BlockOrder(corpus, job.run.seed, job.batch.size, job.run.steps)
+    return decide({peer: report(peer) for peer in peers}, previous, rules)
 
 
 def worth(members, card="T4", *settings):
@@ -195,3 +212,17 @@ def test_a_slow_path_that_a_method_cannot_avoid_costs_one_of_its_ends():
     workers = decided(5, "T4", 'mixing={name="adaptive", period=8, hops=1}', path=path).order.choice.workers
     (idle,) = {*device_names(5)} - {*workers}
     assert idle in path
+
+
+@pytest.mark.parametrize("friends_have_all", [False, True])
+def test_a_host_that_uploads_the_corpus_owns_smaller_chunks(friends_have_all):
+    """Seven T4s train on 1 MB of these tokens per second."""
+    corpus = Index.synthetic(blocks=80, shards=1, windows=2000, sequence=1 << 16)
+    friends = [peer for peer in device_names(8) if peer != HOST]
+    stocks = {peer: Stock(blocks=tuple(range(80)) if friends_have_all else (k,)) for k, peer in enumerate(friends)}
+    stocks[HOST] = Stock(is_origin=True)
+    choice = decided(8, "T4", "run.steps=20000", corpus=corpus, stocks=stocks).order.choice
+
+    assert len(choice.workers) == 8
+    owners = choice.options.get("owners") or dict.fromkeys(choice.workers, 1)
+    assert (owners.get(HOST, 0) < owners[FRIEND] / 2) == (not friends_have_all)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -36,6 +37,8 @@ ROUGH_DEAD_BAND = 0.35
 """The time for a prompt depends on its answers, and on how many are decoded together, so such speeds are rough."""
 LINK_NOISE = 2.0
 """Other traffic may lower the measured bandwidth of a link by up to this factor."""
+LEAST_FREE_SHARE = 0.25
+"""The share of an uplink that is taken to be left beside shards. If they need more, fewer members can train."""
 
 
 class ReplicaRules(LayoutRules[MemberState, Assignment]):
@@ -130,6 +133,17 @@ class ReplicaRules(LayoutRules[MemberState, Assignment]):
         leases = plan_recovery(states, ()).leases
         return leasing.without_data(self.block_order, leases, leasing.stocks_of(reports))
 
+    def _links(self, reports: Reports[MemberState]) -> dict[Peer, dict[Peer, tuple[float, float]]]:
+        """What the members' links leave for their synchronisation, beside the shards of a corpus."""
+        links = {peer: _steadied(report.links.near) for peer, report in reports.items()}
+        if self.block_order is None or len(reports) < 2:
+            return links
+        leases = plan_recovery(states_of(reports), ()).leases
+        speeds = {peer: report.compute.speed for peer, report in reports.items()}
+        for origin, rate in leasing.upload_rates(self.block_order, leases, leasing.stocks_of(reports), speeds).items():
+            links[origin] = _beside(links[origin], rate)
+        return links
+
     def missing_shards(self, reports: Reports[MemberState], decision: Decision[Assignment], order: BlockOrder) -> str:
         assignment = decision.order
         assert assignment is not None
@@ -150,7 +164,7 @@ class ReplicaRules(LayoutRules[MemberState, Assignment]):
             micro=max(1, min(each.micro for each in computes.values())),
             speeds={peer: each.speed for peer, each in computes.items()},
             costs={peer: each.pass_cost for peer, each in computes.items() if each.pass_cost is not None},
-            links={peer: _steadied(report.links.near) for peer, report in reports.items()},
+            links=self._links(reports),
             fixed=self.job.mixing.extra if self._tunes and is_adaptive(self.job) else None,
             follows_rule=has_rule,
             all_weights=trains_all_weights(self.job),
@@ -194,6 +208,13 @@ def _steadied(near: Mapping[Peer, tuple[float, float]]) -> dict[Peer, tuple[floa
         peer: (latency_s, usual if usual / LINK_NOISE < bandwidth < usual else bandwidth)
         for peer, (latency_s, bandwidth) in near.items()
     }
+
+
+def _beside(near: Mapping[Peer, tuple[float, float]], rate: float) -> dict[Peer, tuple[float, float]]:
+    """One member's links while it also uploads `rate` bytes per second."""
+    uplink = max((bandwidth for _, bandwidth in near.values()), default=math.inf)
+    free_share = max(LEAST_FREE_SHARE, 1 - rate / uplink)
+    return {peer: (latency_s, free_share * bandwidth) for peer, (latency_s, bandwidth) in near.items()}
 
 
 def _after(previous: Decision[Assignment] | None, tuner: Tuner) -> Tuner:

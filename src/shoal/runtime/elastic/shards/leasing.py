@@ -9,6 +9,7 @@ from typing import Any
 from shoal.core.world import Peer
 from shoal.data import Drawn, Leases
 from shoal.data.block_leases import BlockOrder, Claim, balanced, blocks_for_step, with_block_leases
+from shoal.data.leases import length_of
 from shoal.runtime.elastic.decision import with_absent
 from shoal.runtime.elastic.reports import Reports, Stock
 from shoal.utils.text import names, size
@@ -37,6 +38,20 @@ def without_data(order: BlockOrder, leases: Leases, stocks: Mapping[Peer, Stock]
         for peer, stock in stocks.items()
         if remaining.isdisjoint(stock.blocks) and (stock.has_waited or not stock.is_origin)
     )
+
+
+def upload_rates(
+    order: BlockOrder, leases: Leases, stocks: Mapping[Peer, Stock], speeds: Mapping[Peer, float]
+) -> dict[Peer, float]:
+    """Origin → the bytes per second of shards that it must upload, so that the others can train at their `speeds`."""
+    origins = {peer for peer, stock in stocks.items() if stock.is_origin}
+    others = [peer for peer in speeds if peer not in origins]
+    held = {block for peer in others for block in stocks[peer].blocks}
+    rest = order.rest_of_pass(leases)
+    lacking_bytes = order.bytes_of(block for block in order.blocks_of(rest) if block not in held)
+    samples = max(length_of(rest), order.batch * order.steps - leases.seen)
+    rate = lacking_bytes / samples * sum(speeds[peer] for peer in others)
+    return {origin: rate / len(origins) for origin in origins}
 
 
 def leased(
