@@ -63,7 +63,7 @@ def test_the_example_algorithm_keeps_its_workers_equal(tmp_path: Path) -> None:
     (command,) = re.findall(r"^    (shoal simulate .*)$", page.read_text(encoding="utf-8"), re.MULTILINE)
     folder = tmp_path / "my-job"
     folder.mkdir()
-    (folder / "averaging.py").write_text(code, encoding="utf-8")
+    (tmp_path / "averaging.py").write_text(code, encoding="utf-8")
     (folder / "job.toml").write_text(SMALL_JOB, encoding="utf-8")
     (folder / "text.txt").write_text(code, encoding="utf-8")
     done = forks.run([sys.executable, "-m", *command.split(), "--json"], cwd=tmp_path)
