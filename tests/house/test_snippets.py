@@ -57,16 +57,17 @@ def test_the_example_corpus_works() -> None:
 
 
 @pytest.mark.system
-def test_the_example_algorithm_keeps_its_workers_equal(tmp_path: Path) -> None:
+@pytest.mark.parametrize("subcommand", ["simulate", "train"])
+def test_the_example_algorithm_is_found_beside_the_job_and_keeps_workers_equal(tmp_path: Path, subcommand: str) -> None:
     page = ROOT / "CONTRIBUTING.md"
     (code,) = blocks(page, "python")
     (command,) = re.findall(r"^    (shoal simulate .*)$", page.read_text(encoding="utf-8"), re.MULTILINE)
     folder = tmp_path / "my-job"
     folder.mkdir()
-    (tmp_path / "averaging.py").write_text(code, encoding="utf-8")
+    (folder / "averaging.py").write_text(code, encoding="utf-8")
     (folder / "job.toml").write_text(SMALL_JOB, encoding="utf-8")
     (folder / "text.txt").write_text(code, encoding="utf-8")
-    done = forks.run([sys.executable, "-m", *command.split(), "--json"], cwd=tmp_path)
+    done = forks.run([sys.executable, "-m", *command.replace("simulate", subcommand).split(), "--json"], cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     summary = json.loads(done.stdout.splitlines()[-1])
     assert len(summary["digests"]) == 3

@@ -31,7 +31,7 @@ from shoal.job.tables import (
     Table,
 )
 from shoal.job.tables.rewards import Grpo
-from shoal.utils import registry, schema, toml
+from shoal.utils import imports, registry, schema, toml
 from shoal.utils.files import Source, check
 from shoal.utils.toml import KeyPath
 from shoal.utils.units import FILE, WrongValueError
@@ -321,6 +321,7 @@ def _name_problems(job: Job, seam: str, key: str, name: str) -> list[UserError]:
         return []
     if ":" not in name:
         return [job.error(key, f"no such {seam}", hint=schema.nearest(name, known))]
+    imports.append_to_path(job.base)
     try:
         registry.strategy(seam, name)
     except UserError as error:

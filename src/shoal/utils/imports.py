@@ -129,6 +129,14 @@ def run_module(program: Sequence[str]) -> None:
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 
+def append_to_path(base: Path) -> str:
+    """Make the modules in the job's folder importable, after all others. Returns the folder's entry in ``sys.path``."""
+    folder = str(base.resolve())
+    if folder not in sys.path:
+        sys.path.append(folder)
+    return folder
+
+
 def _module(module_name: str, name: str, key: str, base: Path | None) -> ModuleType:
     try:
         return _import(module_name, base)
@@ -150,9 +158,7 @@ def _import(module_name: str, base: Path | None) -> ModuleType:
     """Import with the job's folder first on the path; it stays last on the path, for the module's own later imports."""
     if base is None:
         return importlib.import_module(module_name)
-    folder = str(base.resolve())
-    if folder not in sys.path:
-        sys.path.append(folder)
+    folder = append_to_path(base)
     top = module_name.partition(".")[0]
     known, own = sys.modules.get(top), _file(top, base)
     if own is not None or module_name not in sys.modules:
