@@ -164,7 +164,7 @@ docs: $(READY) ## regenerate the reference and the generated parts of the guides
 
 site: $(ZENSICAL)/.ready ## build the manual as a site with search; fails on a broken link
 	@PYTHONPATH=$(abspath $(ZENSICAL)) $(BIN)/python docs/site/build.py
-	@echo "Open build/site/index.html"
+	@echo "To read it with search: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site"
 
 ON_RECORDS := $(addprefix benchmarks/,batched_answers.py capped_stages.py finetune_defaults.py large_data.py lean_step.py own_script.py plan_accuracy.py pooled_friends.py pooled_recovery.py slow_link_pipeline.py with_a_friend.py)
 # These need projects that `make setup` does not install, or further data; each script says how to run it.

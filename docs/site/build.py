@@ -70,7 +70,7 @@ def build() -> int:
     for path in (ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").rglob("*")):
         if path.suffix == ".md":
             stage_page(path)
-        elif path.suffix in PICTURES:
+        elif path.suffix in (".css", *PICTURES):
             shutil.copy(path, staged(path))
     settings = Path(__file__).with_name("zensical.toml").read_text(encoding="utf-8")
     settings = settings.replace("[project]\n", f"[project]\nnav = {navigation()}\n")

@@ -1,4 +1,12 @@
-"""Token ids and loss masks equal those of TRL's SFTTrainer, on the chat templates that TRL ships."""
+"""Token ids and loss masks equal those of TRL's SFTTrainer, on the chat templates that TRL ships.
+
+Beside the differences in docs/reference/data.md, these are deliberate:
+
+* Shoal keeps a prompt's tokens where its last characters would tokenise differently before the answer.
+* It does not learn text after the end token, and never has a beginning or an end token twice.
+* It parses tool arguments that are a JSON string, which some templates would quote again.
+* It keeps `data.sequence` + 1 tokens of a record, since the last is only a target.
+"""
 
 from __future__ import annotations
 

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import forks
+from house.walk import readme
 
 ROOT = Path(__file__).parent.parent.parent
 GUIDES = "installation fine-tuning jobs elastic pools machines large-models slow-links wrapper profiling reference/lab"
@@ -239,6 +240,20 @@ def test_the_named_test_runs_in_ci_with_the_same_subcommand_and_flags(command: s
     flags = [word for word in arguments if word.startswith("--")]
     used = {string.partition("=")[0] for string in strings_used(module, name)}
     assert {subcommand, *flags} - used == set(), f"not used by {name}"
+
+
+def test_the_readme_has_the_friend_install_and_join_and_opens_only_what_was_hosted_last() -> None:
+    typed = readme.commands(PAGES["README.md"])
+    friend = [command.line for command in typed if command.member == "friend"]
+    assert "pip install" in friend[friend.index("shoal join INVITATION") - 1]
+    hosted = None
+    opened = []
+    for command in typed:
+        if data := re.search(r"(\S+) (?:--time \S+ )?--host", command.line):
+            hosted = f"runs/{Path(data[1]).stem}-open"
+        opened += [(folder, hosted) for folder in re.findall(r"runs/\S+", command.line)]
+    assert opened
+    assert [pair for pair in opened if pair[0] != pair[1]] == []
 
 
 def test_the_readme_shows_the_right_answer_to_a_record_of_its_example() -> None:
