@@ -15,7 +15,7 @@ from shoal.data.tasks.images import decode_image
 from shoal.errors import Notice
 from shoal.integrations import in_memory
 from shoal.runtime.preparation import finetuning, job_writing
-from shoal.runtime.preparation.choices import reading
+from shoal.runtime.preparation.choices import sequence
 from task_jobs import FILMS, QUESTIONS, save_model, write_images, write_records
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore:data. ")]
@@ -117,7 +117,7 @@ def test_preference_format_of_openai(guess):
 
 def test_pairs_that_are_too_long_count_towards_the_length(guess):
     records = [{"prompt": "fish " * length, "chosen": "cod", "rejected": "oak"} for length in (1, 2, 3, 3000)]
-    assert guess("llama", saved("a.jsonl", records))["data.sequence"] == reading.LONGEST
+    assert guess("llama", saved("a.jsonl", records))["data.sequence"] == sequence.USUAL
 
 
 @pytest.mark.parametrize(

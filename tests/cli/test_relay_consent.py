@@ -11,7 +11,7 @@ import pytest
 
 from shoal.cli.members import peer_lines
 from shoal.errors import UserError
-from shoal.launcher import relay_consent
+from shoal.launcher import questions, relay_consent
 from shoal.launcher.events import Advice, Prompt
 from shoal.launcher.internal.connecting import RELAYED_S, RelayWatch, reach_of
 from shoal.launcher.invitation_texts import access_text
@@ -33,10 +33,10 @@ def _at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("typed", "relays", "questions"), [(b"Y\r\n", ("public",), 1), (b"no\n", (), 1), (b"\n", (), 2), (b"", (), 2)]
+    ("typed", "relays", "prompts"), [(b"Y\r\n", ("public",), 1), (b"no\n", (), 1), (b"\n", (), 2), (b"", (), 2)]
 )
-def test_only_a_clear_answer_is_remembered(monkeypatch, typed, relays, questions) -> None:
-    monkeypatch.setattr(relay_consent, "_is_interactive", lambda: True)
+def test_only_a_clear_answer_is_remembered(monkeypatch, typed, relays, prompts) -> None:
+    monkeypatch.setattr(questions, "is_interactive", lambda: True)
     monkeypatch.setattr(relay_consent, "ANSWER_S", 0.01)
     reading, writing = os.pipe()
     events = []
@@ -45,7 +45,7 @@ def test_only_a_clear_answer_is_remembered(monkeypatch, typed, relays, questions
         keyboard.write(typed)
         for _ in range(2):
             assert relay_consent.with_consent(Elastic(), events.append).relays == relays
-    assert sum(isinstance(event, Prompt) for event in events) == questions
+    assert sum(isinstance(event, Prompt) for event in events) == prompts
 
 
 def test_without_a_terminal_the_option_is_printed() -> None:
@@ -56,7 +56,7 @@ def test_without_a_terminal_the_option_is_printed() -> None:
 
 
 def test_a_host_whose_loan_has_a_relay_is_neither_asked_nor_advised(monkeypatch) -> None:
-    monkeypatch.setattr(relay_consent, "_is_interactive", lambda: True)
+    monkeypatch.setattr(questions, "is_interactive", lambda: True)
     assert relay_consent.with_consent(Elastic(), pytest.fail, asks=False) == Elastic()
 
 

@@ -130,7 +130,8 @@ def _inspect(job: Job, find: Callable[[LoadedJob], T]) -> T:
     nbytes = 0
 
     def stays_fake(loaded: LoadedJob) -> bool:
-        return lazy and (_bytes_of(loaded.model) > fake_tensors.LARGE_BYTES or not assembly.has_weights(job))
+        is_large = _bytes_of(loaded.model) > fake_tensors.LARGE_BYTES or job.data.sequence > fake_tensors.LONG_SEQUENCE
+        return lazy and (is_large or not assembly.has_weights(job))
 
     with suppress(fake_tensors.TooLarge):
         with fake_tensors.collecting_later():  # imports, too, make many objects that stay

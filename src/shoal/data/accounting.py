@@ -6,6 +6,7 @@ A corpus may carry an `Accounting` as ``corpus.accounting``. Every run reports i
 from __future__ import annotations
 
 import math
+import re
 import warnings
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -118,6 +119,11 @@ class Accounting:
             if left <= 0:
                 return length
         return 0
+
+    def too_long(self) -> int:
+        """The records that are truncated or dropped for their length. Those reasons end with a number of tokens."""
+        outcomes = (*self.truncated.items(), *self.dropped.items())
+        return sum(each.count for reason, each in outcomes if re.search(r"\d tokens$", reason))
 
     def rows(self) -> list[tuple[str, str]]:
         """The report as (label, text) rows. Clean data takes one or two."""

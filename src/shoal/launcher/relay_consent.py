@@ -5,15 +5,11 @@ This precedes the loading of torch and of the model, so that the user is still a
 
 from __future__ import annotations
 
-import os
-import select
-import sys
-import threading
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from queue import Empty, SimpleQueue
 
+from shoal.launcher import questions
 from shoal.launcher.events import Advice, Emit, Prompt
 from shoal.launcher.spec import Elastic
 from shoal.runtime.members.local_network import PUBLIC_RELAY, is_behind_router
@@ -22,7 +18,6 @@ from shoal.utils.files import write_whole
 
 ANSWER_S = 60.0
 """Without an answer by then, the run starts without a relay, and the next one asks again."""
-_ANSWERS = {"y": True, "yes": True, "n": False, "no": False}
 _BEHIND_ROUTER = "this machine is behind a router: unless that opens a port, other networks cannot reach it"
 _QUESTION = f"""\
 {_BEHIND_ROUTER}.
@@ -41,7 +36,7 @@ def with_consent(placement: Elastic, emit: Emit, *, resumes: bool = False, asks:
     if resumes or placement.relays or placement.address or not is_behind_router():
         return placement
     consent = _stored_answer()
-    if asks and consent is None and _is_interactive():
+    if asks and consent is None and questions.is_interactive():
         consent = _ask(emit)
     elif asks and not consent:
         emit(Advice(f"{_BEHIND_ROUTER}; `--relay {PUBLIC_RELAY}` connects two homes without a server of your own"))
@@ -54,21 +49,13 @@ def _answer_file() -> Path:
 
 def _stored_answer() -> bool | None:
     with suppress(OSError, ValueError):
-        return _ANSWERS.get(_answer_file().read_text(encoding="utf-8-sig").strip().lower())
+        return questions.ANSWERS.get(_answer_file().read_text(encoding="utf-8-sig").strip().lower())
     return None
-
-
-def _is_interactive() -> bool:
-    """A background job is not: reading its terminal would suspend it."""
-    with suppress(OSError, ValueError):
-        if all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr)):
-            return system.IS_WINDOWS or os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
-    return False
 
 
 def _ask(emit: Emit) -> bool:
     emit(Prompt(_QUESTION))
-    consent = _ANSWERS.get(_typed_line().strip().lower())
+    consent = questions.ANSWERS.get(_typed_line().strip().lower())
     if consent is None:
         emit(Advice("neither yes nor no: this run uses no public relay"))
         return False
@@ -81,13 +68,4 @@ def _ask(emit: Emit) -> bool:
 
 
 def _typed_line() -> str:
-    """Empty after `ANSWER_S`."""
-    descriptor = sys.stdin.fileno()
-    if not system.IS_WINDOWS:  # no thread may run when the fork server starts
-        is_ready = select.select([descriptor], [], [], ANSWER_S)[0]
-        return os.read(descriptor, 1024).decode(errors="replace") if is_ready else ""
-    lines = SimpleQueue[bytes]()
-    threading.Thread(target=lambda: lines.put(os.read(descriptor, 1024)), name="answer", daemon=True).start()
-    with suppress(Empty):
-        return lines.get(timeout=ANSWER_S).decode(errors="replace")
-    return ""
+    return questions.typed_line(ANSWER_S)

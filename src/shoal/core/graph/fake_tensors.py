@@ -30,6 +30,8 @@ LARGE_BYTES = 64 * 2**20
 """Bytes of parameters above which a model is large."""
 LARGE_FLOPS = 3e10
 """FLOPs per pass above which a model is large: about half a second."""
+LONG_SEQUENCE = 2048
+"""Tokens above which no model is run for planning: its attention mask is allocated before any FLOP is counted."""
 
 
 class TooLarge(BaseException):

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from shoal.analysis.report.samples import Preview
-from shoal.errors import UserError
-from shoal.launcher.events import Emit, JobWritten, phase
+from shoal.errors import Notice, UserError
+from shoal.launcher import questions
+from shoal.launcher.events import Emit, JobWritten, Prompt, phase
 from shoal.launcher.job_settings import function_name
 from shoal.launcher.spec import Elastic, FinetuneSource, JobSource, LaunchSpec
 from shoal.runtime.preparation import finetuning, job_writing, model_kinds, prepare
+from shoal.runtime.preparation.choices.sequence import SEQUENCE, Shortfall, shortfall_of
 from shoal.utils import toml
+
+ANSWER_S = 120.0
+"""Without an answer by then, the user has left the run to itself, and it starts."""
 
 
 def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
@@ -39,7 +45,27 @@ def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
             options=spec.finetune_words(),
             starts=not source.dry_run,
         )
-    return with_written_job(spec, settings, emit, command="finetune", dry_run=source.dry_run)
+    written = with_written_job(spec, settings, emit, command="finetune", dry_run=source.dry_run)
+    is_default = any(setting.key == SEQUENCE and setting.reason for setting in settings)
+    if shortfall := shortfall_of(finetuning.chosen_job(settings)):
+        _confirm(shortfall, emit, asks=is_default and not (source.dry_run or spec.resume))
+    return written
+
+
+def _confirm(shortfall: Shortfall, emit: Emit, *, asks: bool) -> None:
+    """Ask whether to train without much of the data. If nobody is there to answer, warn.
+
+    Raises:
+        UserError: the user has not agreed.
+    """
+    text = f"{shortfall.problem}: {shortfall.remedy}"
+    if asks and questions.is_interactive():
+        emit(Prompt(f"{text}.\nTrain anyway? [y/N]"))
+        if line := questions.typed_line(ANSWER_S):
+            if questions.ANSWERS.get(line.strip().lower()):
+                return
+            raise UserError("too much of the data would be lost", key=SEQUENCE, hint=shortfall.remedy)
+    warnings.warn(text, Notice, stacklevel=2)
 
 
 def with_written_job(

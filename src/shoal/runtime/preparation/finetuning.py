@@ -25,8 +25,8 @@ from shoal.runtime.preparation.choices.reading import (
     choose_files,
     choose_packing,
     choose_reading,
-    choose_sequence,
 )
+from shoal.runtime.preparation.choices.sequence import choose_sequence, fit_sequence
 from shoal.runtime.preparation.choices.weights import (
     choose_adapter,
     choose_arrangement,
@@ -111,7 +111,7 @@ def choose(
         resumed = stored if stored is not None and _has_same_inputs(draft.any_job(), stored) else None
         invocation = Invocation(model=model, data=data, overrides=overrides, class_names=class_names, options=options)
         task = choose_reading(draft, invocation, resumed)
-        choose_sequence(draft, task)
+        choose_sequence(draft, task, stored, with_friends=shares_data or private)
         choose_answer_length(draft, stored)
         windowed = stored if stored is not None and stored.data.pack is True else None
         if windowed is None:
@@ -119,6 +119,8 @@ def choose(
         base = loading.base_skeleton(draft.job())
         choose_adapter(draft, task, base, resumed, shares_data=shares_data)
         keep_targets(draft, stored)
+        if trains and stored is None:
+            fit_sequence(draft, 1 if private else workers, memory_bytes)
         choose_learning_rate(draft, task, base, stored_jobs)
         checked = with_checked_model(draft.job())
         preview = loading.preview(checked)  # an adapter that does not fit the model is refused here

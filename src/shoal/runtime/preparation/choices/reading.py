@@ -1,4 +1,4 @@
-"""Chooses how the data is read: its files, the task, the length of a sequence and the packing."""
+"""Chooses how the data is read: its files, the task, the length of an answer and the packing."""
 
 from __future__ import annotations
 
@@ -8,28 +8,20 @@ from contextlib import suppress
 
 from shoal.core import loading, prompts
 from shoal.core.tasks import load_task, task_of
-from shoal.data import Corpus
-from shoal.data.accounting import accounting_of
 from shoal.data.chat.reply_format import THINKING
 from shoal.data.packing import DYNAMIC
 from shoal.data.tasks.prompts import answer_lengths
 from shoal.data.tokenizer import RENDERING
 from shoal.data.turns import USER, Turn
-from shoal.errors import UserError
-from shoal.job import Job, published
+from shoal.job import Job
 from shoal.job.paths import value_of
 from shoal.runtime.preparation import data_names
 from shoal.runtime.preparation.choices.draft import Draft, with_value
 from shoal.runtime.preparation.interpretation import Invocation, interpret
 from shoal.tasks import Task
 
-LONGEST = 2048
-"""The longest sequence that is chosen. Attention's cost grows with it, so a longer one is the user's decision."""
 LONGEST_ANSWER = 1024
-"""Likewise, of an answer that is rewarded."""
-TEXT_SEQUENCE = 512
-"""The sequence length for plain text, which has no length of its own."""
-SHORTEST_WINDOW = 32
+"""The longest rewarded answer that is chosen. A longer one costs much time, and is the user's decision."""
 _KEPT_ON_RESUME = ("data.source", "data.fields", "data.labels", "data.sequence", "model.task", "model.add_tokens")
 
 
@@ -64,33 +56,6 @@ def choose_reading(draft: Draft, invocation: Invocation, resumed: Job | None) ->
     return task
 
 
-def choose_sequence(draft: Draft, task: Task) -> None:
-    job = draft.job()
-    if job.data.source == "images" or draft.has("data.sequence"):
-        return
-    config = published.configuration(job)
-    config = config.get("text_config") or config
-    known = [config.get(key) for key in ("max_position_embeddings", "n_positions", "max_seq_len")]
-    longest = min([LONGEST, *(value for value in known if isinstance(value, int) and value > 1)])
-    if job.data.source in ("files", "shards"):
-        _choose_window(draft, longest)
-        return
-    accounting = None
-    if job.data.source == "records":
-        accounting = accounting_of(_measured_records(draft, longest))
-    if accounting is None or not accounting.lengths:
-        draft.default("data.sequence", min(TEXT_SEQUENCE, longest), "tokens in a window of text")
-        return
-    needed = accounting.length(1.0)
-    share = "every record"
-    if needed > max(1.5 * accounting.length(0.99), 256) and task.defaults.truncates_outliers:
-        needed = accounting.length(0.99)
-        share = "99 % of the records"
-    sequence = min(longest, 32 * math.ceil(needed / 32))
-    reason = f"holds {share}" if needed <= longest else f"the longest record has {accounting.length(1.0):,} tokens"
-    draft.default("data.sequence", sequence, reason)
-
-
 def choose_answer_length(draft: Draft, resumed: Job | None) -> None:
     """A truncated answer earns no built-in reward, so answers get more room than the data's own need."""
     job = draft.job()
@@ -118,41 +83,6 @@ def _reasons_first(job: Job) -> bool:
     with suppress(ValueError):
         return prompting.ids(question) != prompting.ids(question, variables={THINKING: False})
     return False
-
-
-def _measured_records(draft: Draft, longest: int) -> Corpus:
-    try:
-        return loading.load_corpus(draft.job().with_values({"data.sequence": longest}))
-    except UserError as error:
-        if error.key != "data.held_out" or draft.has("data.held_out"):
-            raise
-    draft.default("data.held_out", 0, "there are too few records to hold any out")
-    return loading.load_corpus(draft.job().with_values({"data.sequence": longest}))
-
-
-def _choose_window(draft: Draft, longest: int) -> None:
-    """For plain text: the longest window that both the training and the held-out text fill."""
-    lengths = [min(longest, TEXT_SEQUENCE)]
-    while lengths[-1] > SHORTEST_WINDOW:
-        lengths.append(lengths[-1] // 2)
-    length = _first_fitting(draft.job(), lengths)
-    if length is None and not draft.has("data.held_out", "data.validation"):
-        draft.default("data.held_out", 0, "there is too little text to hold any out")
-        length = _first_fitting(draft.job(), lengths)
-    reason = "tokens in a window of text" if length == lengths[0] else "the text is too short for longer windows"
-    draft.default("data.sequence", length or lengths[-1], reason)
-
-
-def _first_fitting(job: Job, lengths: Sequence[int]) -> int | None:
-    for length in lengths:
-        try:
-            loading.load_corpus(job.with_values({"data.sequence": length}))
-        except UserError as error:
-            if error.key not in ("data.sequence", "data.held_out", "data.validation"):
-                raise
-        else:
-            return length
-    return None
 
 
 def choose_packing(draft: Draft, task: Task) -> None:
