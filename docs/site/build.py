@@ -34,7 +34,9 @@ def staged(path: Path) -> Path:
 def stage_page(page: Path) -> None:
     def site_link(link: re.Match[str]) -> str:
         target = (page.parent / link[0]).resolve()
-        if not target.exists() or target.suffix in (".md", *PICTURES):
+        if not target.exists():
+            sys.exit(f"{page.relative_to(ROOT)} links to {link[0]}, which does not exist")
+        if target.suffix in (".md", *PICTURES):
             return link[0]
         stage_source(target)
         return f"{link[0]}.md"

@@ -1,7 +1,7 @@
 """Run every command of the README as written and in its order, from fresh clones of the last commit.
 
-    python -m tests.house.walk            about half an hour on two cores, with two installations
-    python -m tests.house.walk --quick    a few minutes, with this Python's libraries and a miniature model
+    python -m tests.house.walk            with two installations and the published model; needs the Hub and PyPI
+    python -m tests.house.walk --quick    with this Python's libraries and a miniature model
 
 It needs Linux and root. The host and the friend have separate homes. `make`, `python` and `pip` run on this machine's
 network. Each `shoal` command runs in the lab, behind a home router, and `tests/iroh_relay.py` stands in for the public

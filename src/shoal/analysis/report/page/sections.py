@@ -20,6 +20,8 @@ MOST_ROWS = 100
 UNKNOWN = "–"
 MEMORY = ("planned memory", "peak memory")
 """The last columns of the table of workers."""
+WORLD_LABELS = {"open": "elastic run", "joined": "elastic run", "virtual": "one process"}
+"""The stored names of worlds that are shown in other words."""
 
 
 def head(told: Told) -> Element:
@@ -27,7 +29,8 @@ def head(told: Told) -> Element:
     run, summary = told.measured, told.summary
     status = run.status if run.status != "unknown" else "killed, or still running"
     title = tag("h1", str(run.job.get("name", "a run")), " ", tag("small", status, class_=f"status {status}"))
-    where = f"{run.folder} · {run.world}, {_clock_of(told)} times · cluster {run.cluster_name}"
+    world = WORLD_LABELS.get(run.world, run.world)
+    where = f"{run.folder} · {world}, {_clock_of(told)} times · cluster {run.cluster_name}"
     epoch, of = told.epochs.current, run.job.get("run.steps")
     tiles = [
         _tile("steps", f"{told.done:,}" + (f" of {of:,}" if isinstance(of, int) else "")),
