@@ -12,7 +12,7 @@ nothing.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -98,12 +98,28 @@ class StreamedDeltas(BaseMixing):
         self._closing = RoundClosing(world, routes, self._overlap, context.steps) if closes_rounds else None
         self._in_flight = deque[_Round]()
         self._applied = deque[_Round](maxlen=min(MOST_UNDONE, self._overlap + (period if has_slack else 0)))
+        self._shifted: set[int] = set()
+        """The pieces, by their places in a period, in which rounds have changed the parameters."""
         self._held_back = 0
         self._repair_steps = 0
         self._next: int | None = None
         """The next round to start."""
         self._step = 0
         """The last that has ended."""
+
+    def due(self, t: int) -> list[slice]:
+        first = t if self._next is None else self._next
+        count = 1 if first <= t else 2  # a member that is behind starts the others' rounds as they come
+        return self._cuts(range(first, first + count))
+
+    def take_shifted(self) -> list[slice]:
+        cuts = self._cuts(self._shifted)
+        self._shifted.clear()
+        return cuts
+
+    def _cuts(self, rounds: Iterable[int]) -> list[slice]:
+        places = {number % self._period for number in rounds}
+        return [piece_of(self._numel, self._period, place) for place in sorted(places)]
 
     def hold_back(self, steps: int) -> None:
         self._held_back = steps
@@ -272,6 +288,7 @@ class StreamedDeltas(BaseMixing):
             if round_.own.samples:
                 shift -= _decoded(round_)
             piece.shift_parameters(shift)
+            self._shifted.add(round_.number % self._period)
         self._record(round_)
 
     def _record(self, round_: _Round) -> None:
@@ -296,6 +313,7 @@ class StreamedDeltas(BaseMixing):
 
         def adopt() -> None:
             piece.shift_parameters(mean.sub_(piece.parameters_less(AGREED)))
+            self._shifted.add(number % self._period)
 
         like = torch.empty(piece.numel, dtype=piece.dtype, device="meta")
         mean = await self.compute(DELTAS, weighted, 5.0 * piece.nbytes, timing=like)

@@ -88,6 +88,14 @@ class Rounds(Mixing, Protocol):
         changed, and the values before it."""
         ...
 
+    def due(self, t: int) -> Sequence[slice]:
+        """The parts of the buckets, laid end to end, whose deltas this member is likely to send after step `t`."""
+        ...
+
+    def take_shifted(self) -> Sequence[slice]:
+        """The parts in which the rounds have changed this member's parameters since the last call."""
+        ...
+
     def hold_back(self, steps: int) -> None:
         """Keep this member's deltas from counting for these `steps`, because it has begun from an outdated copy of the
         model. The others send what they learned meanwhile, which its own contributions would only dilute."""

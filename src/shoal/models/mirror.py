@@ -17,9 +17,10 @@ class Mirror(nn.Module):
         is_adapter: they are the smaller part of the script's model.
         terms: what the members' scripts must have in common; see `shoal.runtime.scripts.terms`.
         seed: of the order of the rows, for scripts whose sampler has none.
+        is_adaptive: the script's optimizer normalises the gradient, so its groups use outer momentum.
     """
 
-    def __init__(self, size: int, is_adapter: bool, terms: str, seed: int) -> None:
+    def __init__(self, size: int, is_adapter: bool, terms: str, seed: int, is_adaptive: bool = False) -> None:
         super().__init__()
         self.weights = nn.Parameter(torch.zeros(size))
 

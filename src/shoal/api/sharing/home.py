@@ -54,7 +54,8 @@ class ScriptFolder:
         return (self.folder / VISITED).exists()
 
     def note_visit(self) -> None:
-        (self.folder / VISITED).touch()
+        with suppress(OSError):  # a full disk
+            (self.folder / VISITED).touch()
 
     def close(self, *, is_finished: bool) -> None:
         """Unlock the folder, and delete it if the run `is_finished`."""

@@ -25,14 +25,18 @@ from shoal.api.sharing.weights import TrainableWeights
 from shoal.errors import ShoalError
 from shoal.launcher.spec import Elastic, JobSource, JoinSource, LaunchSpec, ResourceOptions
 from shoal.runtime.scripts import channel, jobs, terms
-from shoal.runtime.scripts.channel import Answer, Order
+from shoal.runtime.scripts.channel import ChannelFolder
+from shoal.runtime.scripts.messages import Answer, Greeting, Order
 from shoal.utils import toml
+from shoal.utils.files import write_whole
 
 INVITATION = "SHOAL_INVITATION"
 UNREACHABLE = 'other networks cannot reach this machine; for friends elsewhere, pass relays="public" to shoal.share'
 POLL_S = 0.1
 LEAVING_S = 30.0
 """The time that the launcher may take to leave its run before it is killed."""
+SILENCE_S = 1800.0
+"""A script gives its launcher up after waiting so long without a sign of life. It exceeds the run's own deadlines."""
 RESOURCES = ResourceOptions(workers=1, threads=1, device="cpu")
 
 
@@ -45,7 +49,7 @@ class ShareOptions:
 
 
 class LauncherProcess:
-    """The launcher in a child process, and the script's connection to its worker. `resumes` and the errors are as for
+    """The launcher in a child process, and the script's `WorkerLink`. `resumes` and the errors are as for
     `ScriptFolder`."""
 
     def __init__(
@@ -54,6 +58,7 @@ class LauncherProcess:
         weights: TrainableWeights,
         own: terms.Terms,
         *,
+        is_adaptive: bool,
         steps: int,
         batch: int,
         seed: int,
@@ -64,29 +69,44 @@ class LauncherProcess:
         self.home = ScriptFolder(options.invitation, encoded, resumes=resumes)
         job_file = self.home.folder / "job.toml"
         runs = self.home.folder / "runs"
-        self._scratch = Path(tempfile.mkdtemp(prefix="shoal-script-"))
-        self.vectors = channel.vectors_in(self._scratch / "vectors", weights.size, create=True)
-        weights.store(self.vectors.result)
+        self._folder = ChannelFolder(Path(tempfile.mkdtemp(prefix="shoal-script-")))
+        self.vectors = self._folder.vectors(weights.size, create=True)
         self._key = secrets.token_hex()
         self._listener = Listener(authkey=self._key.encode())
+        self._address = self._listener.address
         self._connection: Connection | None = None
         self._is_closed = False
+        self._is_disconnected = False
+        self._has_report = False
+        self._signs: object = None
+        self._silent_s = 0.0
+        self._failure: ShoalError | None = None
         if self.is_host and not job_file.exists():  # a resumed run keeps its job
             tables = jobs.tables(
-                size=weights.size, is_adapter=weights.is_adapter, terms=encoded, seed=seed, steps=steps, batch=batch
+                size=weights.size,
+                is_adapter=weights.is_adapter,
+                terms=encoded,
+                seed=seed,
+                is_adaptive=is_adaptive,
+                steps=steps,
+                batch=batch,
             )
             job_file.write_text(toml.dumps(tables), encoding="utf-8")
         source = JobSource(path=job_file) if self.is_host else JoinSource(invitation=options.invitation, script=encoded)
-        spec = LaunchSpec(
+        self._spec = LaunchSpec(
             source=source,
             placement=options.placement,
             resources=RESOURCES,
             resume=self.is_host and runs.is_dir(),
             runs=runs,
         )
-        address = json.dumps([self._listener.address, self._key, os.fspath(self._scratch / "vectors")])
+
+    def start(self, greeting: Greeting) -> None:
+        """Start the launcher, once `Vectors.result` holds the script's weights."""
+        self._folder.begin(greeting)
+        address = json.dumps([self._address, self._key, os.fspath(self._folder.root)])
         environment = {**self.home.environment, channel.ADDRESS: address}
-        self._session = OwnSession(spec, shows_steps=False, environment=environment)
+        self._session = OwnSession(self._spec, shows_steps=False, environment=environment)
         self._threads = [
             threading.Thread(target=each, name="shoal", daemon=True) for each in (self._accept, self._show)
         ]
@@ -103,23 +123,62 @@ class LauncherProcess:
 
     def error(self) -> ShoalError | None:
         """The launcher's error, if any, once it `has_ended`."""
-        return self._session.error()
+        return self._failure or self._session.error()
 
-    def order(self, *, waits: bool) -> Order | None:
-        """The worker's next order. If the script `waits`, it is None only when the launcher has ended; the launcher's
-        own deadlines bound that wait."""
-        while True:
-            if (order := self._received(POLL_S if waits else 0.0)) is not None:
-                if order.members > 1:
-                    self.home.note_visit()
-                return order
-            if not waits or self.has_ended:
+    def now(self) -> float:
+        return time.perf_counter()
+
+    def receive(self) -> Order | None:
+        """The worker's next order, if it has arrived."""
+        connection = self._connection
+        try:
+            if connection is None or self._is_disconnected or not connection.poll():
                 return None
+            order = Order(**json.loads(connection.recv_bytes()))
+        except (OSError, EOFError):
+            self._is_disconnected = True
+            return None
+        if order.members > 1:
+            self.home.note_visit()
+        return order
 
-    def answer(self, answer: Answer) -> None:
+    def send(self, answer: Answer, report: bytes = b"") -> None:
         assert self._connection is not None
+        with suppress(OSError):  # the disk is full
+            if self._has_report:
+                self._folder.own_report.unlink(missing_ok=True)
+            self._has_report = bool(report)
+            if report:
+                write_whole(self._folder.own_report, report)
         with suppress(OSError):  # the worker has ended
             channel.send(self._connection, answer)
+
+    def reports(self, step: int) -> dict[str, bytes]:
+        """Other member → its report of `step`, as far as they have arrived."""
+        return self._folder.reports(step)
+
+    def wait(self) -> None:
+        """Wait briefly for an order. A launcher that has shown no sign of life for too long is killed."""
+        began = time.monotonic()
+        if self._connection is None or self._is_disconnected:
+            time.sleep(POLL_S)
+        else:
+            with suppress(OSError, EOFError):
+                self._connection.poll(POLL_S)
+        signs = self._signs_of_life()
+        waited_s = min(time.monotonic() - began, 10 * POLL_S)  # the machine may have been suspended
+        self._silent_s = self._silent_s + waited_s if signs == self._signs else 0.0
+        self._signs = signs
+        if self._silent_s > self._allowed_silence_s() and not self.has_ended:
+            self._failure = ShoalError(f"Shoal's process has not answered for {self._silent_s / 60:.0f} minutes")
+            self._session.kill()
+
+    def _signs_of_life(self) -> object:
+        return self._folder.last_beat(), len(self._session.reports), self._session.status
+
+    def _allowed_silence_s(self) -> float:
+        """A friend may be keeping the result for its host."""
+        return SILENCE_S + sum(report.get("keep_s", 0.0) for report in self._session.reports[-1:])
 
     def result(self) -> tuple[int, Tensor] | None:
         """The steps and the weights of the run's last checkpoint, once it `has_ended`; None if it has none."""
@@ -132,10 +191,10 @@ class LauncherProcess:
         folder = RunFolder(self._session.folder)
         try:
             saved = newest(folder.checkpoints, None)
-            exported = export(read(folder).job, saved, self._scratch / "model")
-        except ShoalError:
+            exported = export(read(folder).job, saved, self._folder.root / "model")
+            return saved.step, load_file(exported.path)["weights"]
+        except (ShoalError, OSError):
             return None
-        return saved.step, load_file(exported.path)["weights"]
 
     def end_run(self) -> None:
         """Ask all members to stop after their current step."""
@@ -160,25 +219,18 @@ class LauncherProcess:
             if not self.has_ended:
                 self._session.kill()
             with suppress(OSError, AuthenticationError, EOFError):  # wakes the thread that accepts
-                Client(self._listener.address).close()
+                Client(self._address).close()
             for thread in self._threads:
                 thread.join(LEAVING_S)
-            self._listener.close()
-            shutil.rmtree(self._scratch, ignore_errors=True)
+            shutil.rmtree(self._folder.root, ignore_errors=True)
             self.home.close(is_finished=is_finished)
 
-    def _received(self, within: float) -> Order | None:
-        connection = self._connection
-        with suppress(OSError, EOFError):
-            if connection is not None:
-                return Order(**json.loads(connection.recv_bytes())) if connection.poll(within) else None
-        time.sleep(within)
-        return None
-
     def _accept(self) -> None:
-        while not self._is_closed:
+        """Accept one worker. A second could not know what the first has ordered, so it is refused and fails."""
+        while not self._is_closed and self._connection is None:
             with suppress(OSError, AuthenticationError, EOFError):
                 self._connection = self._listener.accept()
+        self._listener.close()
 
     def _show(self) -> None:
         """Print the invitation and the run's notes, also while the script is busy."""

@@ -1,23 +1,25 @@
 """The steps of a shared script. Step k of the script is always step k of the run, so its schedule stays its own.
 
-Until a friend takes part, the script trains untouched, and waits for nothing. From then on each step is either ordered,
-with its rows and weights, or *idle*: the others have taken it, and the script only counts it.
+While no friend trains with it, the script waits for nothing. Otherwise each step is either ordered, with its rows, or
+*idle*: the others have taken it, and the script only counts it.
 """
 
 from __future__ import annotations
 
-import math
 import time
 
-from shoal.api.sharing.member import LauncherProcess, ShareOptions
+from shoal.api.sharing.member import POLL_S, LauncherProcess, ShareOptions
 from shoal.api.sharing.notes import say
+from shoal.api.sharing.orders import OrderFollower
 from shoal.api.sharing.weights import TrainableWeights
 from shoal.errors import ShoalError
-from shoal.runtime.scripts.channel import Answer, Order
+from shoal.runtime.scripts.channel import KEPT_STEPS
+from shoal.runtime.scripts.messages import Order
 from shoal.runtime.scripts.terms import Terms
 
-COPY_SHARE = 0.01
-"""A script that trains alone spends at most this share of its time on copying its weights for its worker."""
+REPORTS_S = 10.0
+REPORTS_STEPS = 3
+"""A script waits for the other members' reports for the longer of these. The run's patience with it is longer still."""
 
 
 class SharedSteps:
@@ -26,9 +28,9 @@ class SharedSteps:
     Args:
         batch: the positions of a step, which the members divide. One may stand for several rows.
         seed: of the order of the rows.
+        is_adaptive: the script's optimizer normalises the gradient, so the group rule applies to it.
 
     Attributes:
-        is_shared: another member has contributed, so the script must take its weights from the run.
         is_over: the run has ended before its last step, so the script should stop.
 
     Raises:
@@ -45,22 +47,29 @@ class SharedSteps:
         seed: int,
         first: int,
         steps: int,
+        is_adaptive: bool = False,
     ) -> None:
         self._weights = weights
-        self._batch = batch
         self._steps = steps
-        self.member = LauncherProcess(options, weights, terms, steps=steps, batch=batch, seed=seed, resumes=first > 0)
-        self.is_shared = not self.member.is_host or self.member.home.was_visited
+        self.member = member = LauncherProcess(
+            options, weights, terms, is_adaptive=is_adaptive, steps=steps, batch=batch, seed=seed, resumes=first > 0
+        )
+        is_shared = not member.is_host or member.home.was_visited
+        self._follower = OrderFollower(member, weights, batch=batch, is_shared=is_shared)
         self.is_over = False
-        self._has_failed = False
-        """Whether the launcher has failed, so that the host's script goes on alone."""
         self._has_result = False
+        self._alone_from: int | None = None
+        """The step from which the host's script goes on without the run, if it does."""
+        self._step = first
         self._order: Order | None = None
-        self._began = 0.0
-        self._row_count = 0
-        self._loss = 0.0
-        self._row_s = 0.0
-        self._copy_due = 0.0
+        self._reports: dict[int, tuple[Order, bytes]] = {}
+        """Each recent step that this script has taken for the run → its order and its report."""
+        member.start(self._follower.greeting(first, is_adaptive=is_adaptive))
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the script takes its rows from the run, as it does once a friend has contributed."""
+        return self._follower.is_shared if self._alone_from is None else self._step < self._alone_from
 
     def begin(self, step: int) -> Order | None:
         """Load the run's weights for `step`, and return its order. Without one, the step is idle if the script
@@ -69,103 +78,109 @@ class SharedSteps:
         Raises:
             ShoalError: a friend's script is refused, or has lost the run.
         """
-        order = self._order_from(step)
-        self._row_count = 0
-        if not self.is_shared:
-            self._row_count = self._batch
-        if self.is_shared and (order is None or order.step > step):
-            return None
-        self._began = time.perf_counter()
-        if order is None or not self.is_shared:
-            return None
-        self._weights.load(self.member.vectors.local)
-        self._row_count = sum(stop - start for start, stop in order.spans)
-        return order
+        self._order = self._follower.begin(step) if self._await_order(step) else None
+        return self._order
 
-    def end(self, step: int, loss: float = 0.0) -> None:
-        """Called after the optimizer has taken `step`. It sends the change of the weights if that step was ordered."""
-        if self._row_count:
-            self._row_s = (time.perf_counter() - self._began) / self._row_count
-            self._loss = loss if math.isfinite(loss) else self._loss
-        if self.is_shared and self._order is not None and self._order.step == step:
-            self._weights.store_change(self.member.vectors.local, self.member.vectors.result)
-            self._answer(Answer(step=step + 1, result="change", loss=self._loss, row_s=self._row_s))
+    def end(self, step: int, loss: float = 0.0, report: bytes = b"") -> None:
+        """Called after the optimizer has taken `step`. If that was ordered, the other members' scripts get `report`."""
+        order = self._order
+        if order is not None and not order.is_trial:
+            self._reports[step] = (order, report)
+            self._reports = {each: kept for each, kept in self._reports.items() if each > step - KEPT_STEPS}
+        if self._is_in_run:
+            self._follower.end(step, loss, report)
+
+    def reports(self, step: int, *, waits: bool) -> dict[str, bytes]:
+        """Member → its report of the recent `step`, unless that is empty.
+
+        Args:
+            waits: for all members that have taken the step with this one, or until a deadline.
+        """
+        if step not in self._reports:
+            return self.member.reports(step)
+        order, report = self._reports[step]
+        deadline = time.monotonic() + max(REPORTS_S, REPORTS_STEPS * order.positions * self._follower.row_s)
+        while True:
+            has_ended = self.member.has_ended
+            others = self.member.reports(step)
+            if not waits or has_ended or len(others) >= order.workers - 1 or time.monotonic() > deadline:
+                return others | ({order.member: report} if report else {})
+            time.sleep(POLL_S / 2)
 
     def load_agreed(self, done: int) -> bool:
         """Give the model the weights that all members have after `done` steps. False if the run is beyond that step."""
         if done == self._steps:
             self._finish(done)
             return True
-        order = self._order_from(done) if self.is_shared else None
-        if order is not None and order.step == done:
-            self._weights.load(self.member.vectors.agreed)
-        return not self.is_shared or self.is_over or (order is not None and order.step == done)
+        if self._await_order(done):
+            return self._follower.load_agreed(done)
+        return self.is_over or not self.is_shared
 
     def stop_early(self, done: int) -> None:
         """Stop after `done` steps. A host ends the run for all members, which takes them a step or two. A friend only
         leaves it."""
-        if self.member.is_host and self.member.home.was_visited and not self.member.has_ended:
+        if self._is_in_run and self.member.is_host and self.member.home.was_visited:
             self.member.end_run()
-            while self._order or self.member.order(waits=True):
-                self._answer_with_weights(done)
+            self._decline_orders(done)
+
+    def go_alone(self, reason: str) -> None:
+        """Leave the run. The host's script goes on with its own batches."""
+        say(f"training alone from here on: {reason}")
+        self._alone_from = self._step
+        self._order = None
+        self.member.close(is_finished=False)
 
     def close(self) -> None:
         self.member.close(is_finished=self._has_result and not self.is_over)
 
-    def _order_from(self, step: int) -> Order | None:
-        """The pending order, unless it is for an earlier step than `step`. Such an order is answered."""
-        while not (self._has_failed or self._has_result):
-            self._order = self._order or self.member.order(waits=self.is_shared)
-            if self._order is None:
-                if self.member.has_ended:
-                    self._take_result()
-                break
-            self.is_shared = self.is_shared or self._order.is_changed
-            if self._order.step >= step:
-                break
-            if self.is_shared or time.perf_counter() >= self._copy_due:
-                self._answer_with_weights(step)
-            if not self.is_shared:
-                return None
-        return self._order
+    @property
+    def _is_in_run(self) -> bool:
+        return self._alone_from is None and not self._has_result
 
-    def _answer_with_weights(self, step: int) -> None:
-        began = time.perf_counter()
-        self._weights.store(self.member.vectors.result)
-        self._copy_due = began + (time.perf_counter() - began) / COPY_SHARE
-        self._answer(Answer(step=step, result="weights", loss=self._loss, row_s=self._row_s))
+    def _await_order(self, step: int) -> bool:
+        """Wait until the script knows what to do in `step`. False if it is no longer in the run."""
+        self._step = step
+        while self._is_in_run:
+            if self.member.has_ended:
+                self._take_result(step)
+            elif self._follower.poll(step):
+                return True
+            else:
+                self.member.wait()
+        return False
 
-    def _answer(self, answer: Answer) -> None:
-        self._order = None
-        self.member.answer(answer)
+    def _decline_orders(self, done: int) -> None:
+        while not self.member.has_ended:
+            self._follower.decline(done)
+            self.member.wait()
 
     def _finish(self, done: int) -> None:
         """Wait for the end of the run, in which members on standby get the final weights."""
-        if not (self.is_shared or self.member.is_connected):
+        self._step = done
+        if self._is_in_run and not (self.is_shared or self.member.is_connected):
             self._has_result = True
-        while not (self._has_failed or self._has_result):
-            if (order := self._order or self.member.order(waits=True)) is None:
-                self._take_result()
-            else:
-                self.is_shared = self.is_shared or order.is_changed
-                self._answer_with_weights(done)
+        if self._is_in_run:
+            self._decline_orders(done)
+            self._take_result(done)
 
-    def _take_result(self) -> None:
-        """Take the run's last checkpoint, once the launcher has ended. Without one, a host goes on alone and a friend
-        fails."""
-        error = self.member.error()
-        result = None if error else self.member.result()
-        if result is None:
-            error = error or ShoalError("the run has ended without a model")
-            if not self.member.is_host:
-                raise error
-            say(f"training alone from here on: {error.report()}")
-            self._has_failed = True
-            self.is_shared = False
-            return
-        step, weights = result
-        self._has_result = True
-        self.is_over = step < self._steps
-        if self.is_shared or self.member.home.was_visited:
-            self.is_shared = True
+    def _take_result(self, done: int) -> None:
+        """Take the run's last checkpoint, once the launcher has ended after `done` steps of the script. If the run is
+        unfinished, the host goes on alone, from that checkpoint if it is further. A friend stops there, or fails."""
+        member = self.member
+        error = member.error()
+        is_visited = self.is_shared or member.home.was_visited
+        step, weights = (member.result() if is_visited else None) or (0, None)
+        if done == self._steps and not is_visited and error is None:
+            self._has_result = True
+        elif weights is not None and (step == self._steps or not (member.is_host or error)):
+            self._has_result = True
+            self.is_over = step < self._steps
+            self._follower.is_shared = True
             self._weights.load(weights)
+        elif not member.is_host:
+            raise error or ShoalError("the run has ended without a model")
+        else:
+            self.go_alone("the run has been stopped" if error is None else error.report())
+            if weights is not None and step > done:
+                self._alone_from = step
+                self._weights.load(weights)

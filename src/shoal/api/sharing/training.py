@@ -14,7 +14,7 @@ from shoal.api.sharing.rows import Rows, next_shuffle_seed
 from shoal.api.sharing.steps import SharedSteps
 from shoal.api.sharing.weights import TrainableWeights
 from shoal.mixing.group_rule import is_adaptive_optimizer
-from shoal.runtime.scripts.channel import Order
+from shoal.runtime.scripts.messages import Order
 from shoal.runtime.scripts.terms import TOTAL_BATCH, Terms
 from shoal.utils.text import plural
 
@@ -50,7 +50,14 @@ class SharedTraining:
             "the number of steps": steps,
         }
         self.steps = SharedSteps(
-            options, weights, terms, batch=rows.batch, seed=next_shuffle_seed(), first=first, steps=steps
+            options,
+            weights,
+            terms,
+            batch=rows.batch,
+            seed=next_shuffle_seed(),
+            first=first,
+            steps=steps,
+            is_adaptive=is_adaptive_optimizer(optimizer),
         )
         self._rows = rows
         self._workers = 1

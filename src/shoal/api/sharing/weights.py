@@ -1,11 +1,15 @@
-"""Copies a script's trainable parameters to and from one vector, in place."""
+"""Copies a script's trainable parameters to and from one vector, or ranges of it, in place."""
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator
+from itertools import accumulate
 
 import torch
 from torch import Tensor, nn
+
+from shoal.core.state.matrices import divide
 
 PADDING = 64
 """The vector's length is a multiple of this. Its bucket then needs no padding of its own, so the vector fills it."""
@@ -28,30 +32,56 @@ class TrainableWeights:
     def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer | None = None) -> None:
         parameters = named_parameters(model, optimizer)
         self.named = {name: parameter for name, parameter in parameters.items() if parameter.requires_grad}
-        self._sizes = [parameter.numel() for parameter in self.named.values()]
-        self.size = -(-sum(self._sizes) // PADDING) * PADDING
+        self._model = model
+        self._parameters = [*self.named.values()]
+        self._starts = [*accumulate((parameter.numel() for parameter in self._parameters), initial=0)]
+        count = self._starts[-1]
+        self.size = -(-count // PADDING) * PADDING
         """The length of the vector, with its padding."""
-        self.is_adapter = 2 * sum(self._sizes) < sum(parameter.numel() for parameter in model.parameters())
+        self.is_adapter = 2 * count < sum(parameter.numel() for parameter in model.parameters())
+
+    def matrices(self) -> list[tuple[int, int, int]]:
+        """As `Block.matrices`, for the vector."""
+        division = divide(self._model)
+        names = division.hidden | (division.head - division.tied)
+        return [
+            (start, len(parameter), parameter.numel() // len(parameter))
+            for (name, parameter), start in zip(self.named.items(), self._starts, strict=False)
+            if name in names and parameter.ndim > 1 and parameter.numel()
+        ]
 
     @torch.no_grad()
     def load(self, vector: Tensor) -> None:
-        for parameter, part in self._parts(vector):
-            parameter.copy_(part)
+        for values, cut in self._parts(0, self.size, writes=True):
+            values.copy_(vector[cut])
 
     @torch.no_grad()
     def store(self, vector: Tensor) -> None:
-        for parameter, part in self._parts(vector):
-            part.copy_(parameter)
+        for values, cut in self._parts(0, self.size):
+            vector[cut].copy_(values)
 
     @torch.no_grad()
-    def store_change(self, loaded: Tensor, vector: Tensor) -> None:
-        """Write into `vector` the weights that were `loaded`, rounded to the parameters' types, minus the present
-        ones."""
-        for (parameter, part), (_, before) in zip(self._parts(vector), self._parts(loaded), strict=True):
-            part.copy_(parameter)
-            torch.sub(before.to(parameter.dtype), part, out=part)
+    def shift(self, start: int, stop: int, *, old: Tensor, new: Tensor) -> None:
+        """Move the weights in this range as far as `new` is from `old`, which is rounded to the parameters' types."""
+        for values, cut in self._parts(start, stop, writes=True):
+            values.add_((new[cut] - old[cut].to(values.dtype)).to(values.device))
 
-    def _parts(self, vector: Tensor) -> Iterator[tuple[nn.Parameter, Tensor]]:
-        parts = vector[: sum(self._sizes)].split(self._sizes)
-        for parameter, part in zip(self.named.values(), parts, strict=True):
-            yield parameter, part.view(parameter.shape)
+    @torch.no_grad()
+    def store_change(self, start: int, stop: int, *, old: Tensor, change: Tensor) -> None:
+        """Write into this range of `change` the `old` weights, rounded to the parameters' types, minus the present
+        ones."""
+        for values, cut in self._parts(start, stop):
+            torch.sub(old[cut].to(values.dtype), values.to(change.device, change.dtype), out=change[cut])
+
+    def _parts(self, start: int, stop: int, *, writes: bool = False) -> Iterator[tuple[Tensor, slice]]:
+        """The flat values of each parameter in this range of the vector, and their place in it."""
+        for k in range(bisect_right(self._starts, start) - 1, len(self._parameters)):
+            parameter = self._parameters[k]
+            offset = self._starts[k]
+            if offset >= stop:
+                return
+            cut = slice(max(start, offset), min(stop, self._starts[k + 1]))
+            flat = parameter.contiguous().view(-1)
+            yield flat[cut.start - offset : cut.stop - offset], cut
+            if writes and not parameter.is_contiguous():
+                parameter.copy_(flat.view(parameter.shape))

@@ -5,6 +5,7 @@ The reports are the only input of the epoch's decision. Fields with their defaul
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
@@ -33,6 +34,7 @@ class Compute:
         micro: micro-batch size.
         byte_s: the computing time that it loses for each byte that it sends or receives.
         memory_byte_s: its time for a byte of its device's memory; 0.0 if unknown.
+        exchange_s: its time for passing all weights to and from a script that computes its steps.
     """
 
     machine: str = ""
@@ -44,6 +46,7 @@ class Compute:
     micro: int = 1
     byte_s: float = 0.0
     memory_byte_s: float = 0.0
+    exchange_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -228,6 +231,8 @@ def problem_with(report: MemberReport[Any], others: list[Peer]) -> str:
         return "a link without bandwidth"
     if not all(interval_s > 0 for interval_s in report.progress.lapses.values()):
         return "an impossible interval between failures"
+    if not 0 <= report.compute.exchange_s < math.inf:
+        return "an impossible time of a copy"
     cost = report.compute.pass_cost
     if cost is not None and not (cost.is_plausible and report.compute.speed > 0):
         return "an impossible time of a pass"

@@ -1,117 +1,151 @@
-"""The connection between a script and its worker, on one machine: short messages, and three vectors in a shared file.
+"""The connection between a script and its worker, on one machine.
 
-The worker sends an `Order`, and no further one until it has the `Answer`. It writes `Vectors.local` and `agreed` only
-before an order, and the script writes `result` only before an answer, so neither needs a lock.
+Orders and answers travel over a socket. Everything larger is in a folder, so that no send waits for a stopped process.
 """
 
 from __future__ import annotations
 
 import json
 import os
-from dataclasses import asdict, dataclass
+from contextlib import suppress
+from dataclasses import asdict
+from functools import partial
 from multiprocessing.connection import Client, Connection
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Protocol
 
 import numpy as np
 import torch
-from torch import Tensor
+
+from shoal.core.world import Work, World
+from shoal.runtime.scripts.messages import Answer, Greeting, Order, Vectors
+from shoal.utils.files import write_whole
 
 ADDRESS = "SHOAL_SCRIPT"
 """The environment variable that tells a launcher's workers where their script is."""
+KEPT_STEPS = 16
+"""The members' reports are kept for so many steps."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Order:
-    """A step for the script.
+class Channel(Protocol):
+    """A worker's end of the connection. `is_closed` says that the script has left."""
 
-    Args:
-        spans: the positions of its rows in the run's order.
-        batch: the positions that all members take in this step.
-        lr_factor: for an adaptive optimizer.
-        seed: as for `Mirror`.
-        workers, members: the machines that train, and all that are in the run.
-        is_changed: the run's weights are no longer only what this script has made of them.
-    """
+    greeting: Greeting
+    vectors: Vectors
+    is_closed: bool
 
-    step: int
-    spans: list[list[int]]
-    batch: int
-    lr_factor: float
-    seed: int
-    workers: int
-    members: int
-    is_changed: bool
+    def send(self, order: Order) -> None: ...
 
+    def receive(self) -> Answer | None:
+        """The next answer, if it has arrived. Each call also shows the script that its worker is alive."""
+        ...
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Answer:
-    """What the script has done.
+    async def wait(self, world: World, within: float) -> None:
+        """Wait until an answer has arrived, for up to `within` seconds."""
+        ...
 
-    Args:
-        step: its next.
-        result: what `Vectors.result` holds: the old weights less the new ones, after the step that was ordered; or the
-            weights, if it has trained by itself.
-        loss, row_s: of its last step; the time is per row.
-    """
+    def own_report(self) -> bytes:
+        """The script's report of the step that it has just answered."""
+        ...
 
-    step: int
-    result: Literal["change", "weights"]
-    loss: float
-    row_s: float
+    def deliver(self, step: int, member: str, report: bytes) -> None:
+        """Give the script another member's report of `step`."""
+        ...
 
 
-class Vectors(NamedTuple):
-    """The weights from which this member goes on, those that all members share, and the script's `Answer.result`."""
+class ChannelFolder:
+    """The files that both processes use."""
 
-    local: Tensor
-    agreed: Tensor
-    result: Tensor
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.own_report = root / "report"
+        self._greeting = root / "greeting.json"
+        self._pulse = root / "pulse"
+        self._reports = root / "reports"
 
+    def vectors(self, size: int, *, create: bool = False) -> Vectors:
+        mapped = np.memmap(self.root / "vectors", np.float32, "w+" if create else "r+", shape=(3, size))
+        return Vectors(*torch.from_numpy(mapped))
 
-def vectors_in(file: Path, size: int, *, create: bool = False) -> Vectors:
-    mapped = np.memmap(file, np.float32, "w+" if create else "r+", shape=(len(Vectors._fields), size))
-    return Vectors(*torch.from_numpy(mapped))
+    def begin(self, greeting: Greeting) -> None:
+        self._greeting.write_text(json.dumps(asdict(greeting)), encoding="utf-8")
+        self._pulse.touch()
+        self._reports.mkdir()
+
+    def greeting(self) -> Greeting:
+        fields = json.loads(self._greeting.read_text(encoding="utf-8"))
+        matrices = [(start, rows, columns) for start, rows, columns in fields["matrices"]]
+        return Greeting(answer=Answer(**fields["answer"]), is_adaptive=fields["is_adaptive"], matrices=matrices)
+
+    def beat(self) -> None:
+        with suppress(OSError):
+            self._pulse.touch()
+
+    def last_beat(self) -> int:
+        """A number that `beat` changes."""
+        with suppress(OSError):
+            return self._pulse.stat().st_mtime_ns
+        return 0
+
+    def add_report(self, step: int, member: str, report: bytes) -> None:
+        """Store it, unless the disk is full, and delete those of old steps."""
+        with suppress(OSError):
+            write_whole(self._reports / f"{step}-{member.encode().hex()}.report", report)
+            for file in self._reports.glob("[0-9]*.report"):
+                if int(file.stem.partition("-")[0]) < step - KEPT_STEPS:
+                    file.unlink()
+
+    def reports(self, step: int) -> dict[str, bytes]:
+        """Member → its report of `step`."""
+        reports: dict[str, bytes] = {}
+        with suppress(OSError):
+            for file in sorted(self._reports.glob(f"{step}-*.report")):
+                reports[bytes.fromhex(file.stem.partition("-")[2]).decode()] = file.read_bytes()
+        return reports
 
 
 def send(connection: Connection, message: Order | Answer) -> None:
     connection.send_bytes(json.dumps(asdict(message)).encode())
 
 
-class ScriptChannel:
-    """The worker's end.
-
-    Attributes:
-        order: the one that has not been answered yet, if any.
-        answer: the latest.
-        is_closed: the script has left.
-    """
+class ProcessChannel:
+    """The `Channel` to the script that has started this worker's launcher. Its vectors have `size` elements."""
 
     def __init__(self, size: int) -> None:
-        address, key, file = json.loads(os.environ[ADDRESS])
+        address, key, folder = json.loads(os.environ[ADDRESS])
         self._connection = Client(address, authkey=key.encode())
-        self.vectors = vectors_in(Path(file), size)
-        self.order: Order | None = None
-        self.answer: Answer | None = None
+        self._folder = ChannelFolder(Path(folder))
+        self.greeting = self._folder.greeting()
+        self.vectors = self._folder.vectors(size)
         self.is_closed = False
 
     def send(self, order: Order) -> None:
-        self.order = order
-        try:
+        with suppress(OSError):  # `receive` notices that, after the answers that have arrived
             send(self._connection, order)
-        except OSError:
-            self.is_closed = True
 
-    def has_answer(self, within: float) -> bool:
-        """Whether the answer to `order` can be taken, or the script has left. It blocks for up to `within` seconds."""
-        return self.is_closed or self._connection.poll(within)
-
-    def take_answer(self) -> Answer | None:
-        """After `has_answer`; None if the script has left."""
+    def receive(self) -> Answer | None:
+        self._folder.beat()
         try:
-            self.answer = Answer(**json.loads(self._connection.recv_bytes()))
+            if not self.is_closed and self._connection.poll():
+                return Answer(**json.loads(self._connection.recv_bytes()))
         except (EOFError, OSError):
             self.is_closed = True
-            return None
-        self.order = None
-        return self.answer
+        return None
+
+    async def wait(self, world: World, within: float) -> None:
+        if self.is_closed:
+            await world.sleep(within)
+        else:
+            await world.run(partial(self._poll, within), Work("script", slow=True))
+
+    def own_report(self) -> bytes:
+        with suppress(OSError):
+            return self._folder.own_report.read_bytes()
+        return b""
+
+    def deliver(self, step: int, member: str, report: bytes) -> None:
+        self._folder.add_report(step, member, report)
+
+    def _poll(self, within: float) -> None:
+        with suppress(EOFError, OSError):
+            self._connection.poll(within)

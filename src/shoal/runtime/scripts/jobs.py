@@ -5,14 +5,17 @@ from __future__ import annotations
 from typing import Any
 
 from shoal.job import Job
+from shoal.mixing.group_rule import follows_rule
 
 MIRROR = "shoal.models.mirror"
 FACTORY = f"{MIRROR}:Mirror"
 
 
-def tables(*, size: int, is_adapter: bool, terms: str, seed: int, steps: int, batch: int) -> dict[str, Any]:
-    """The content of its file. The first four arguments are those of `shoal.models.mirror.Mirror`."""
-    arguments = {"size": size, "is_adapter": is_adapter, "terms": terms, "seed": seed}
+def tables(
+    *, size: int, is_adapter: bool, terms: str, seed: int, steps: int, batch: int, is_adaptive: bool = False
+) -> dict[str, Any]:
+    """The content of its file. All but `steps` and `batch` are arguments of `shoal.models.mirror.Mirror`."""
+    arguments = {"size": size, "is_adapter": is_adapter, "terms": terms, "seed": seed, "is_adaptive": is_adaptive}
     return {
         "name": "script",
         "model": {"factory": FACTORY, "loss": f"{MIRROR}:loss", "args": arguments},
@@ -33,3 +36,10 @@ def is_shared(job: Job) -> bool:
 def trains_all_weights(job: Job) -> bool:
     """Whether the members of any job exchange the model's own weights, and not only an adapter's."""
     return not job.model.args.get("is_adapter") if is_shared(job) else job.model.adapt.name == "none"
+
+
+def follows_group_rule(job: Job) -> bool:
+    """`follows_rule` for any job. That of a script depends on the script's own optimizer."""
+    if is_shared(job):
+        return bool(job.model.args.get("is_adaptive"))
+    return follows_rule(job.optimizer.name, is_private=job.data.private)

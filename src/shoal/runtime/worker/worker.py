@@ -29,6 +29,7 @@ from shoal.runtime.elastic.monitor import Monitor
 from shoal.runtime.elastic.notices import Notices
 from shoal.runtime.elastic.rebalancing import Rebalancing, rebalances
 from shoal.runtime.elastic.replicas.layout import ReplicaLayout
+from shoal.runtime.elastic.replicas.script_layout import ScriptLayout
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
 from shoal.runtime.elastic.shards.supply import Supply
 from shoal.runtime.elastic.stages.layout import StageLayout
@@ -64,8 +65,10 @@ from shoal.runtime.loop.weights import LocalWeights, Weights
 from shoal.runtime.rollouts.groups import Rollouts
 from shoal.runtime.rollouts.scoring import Scoring
 from shoal.runtime.rollouts.supervision import Supervision
+from shoal.runtime.scripts.channel import Channel, ProcessChannel
 from shoal.runtime.scripts.jobs import is_shared
-from shoal.runtime.scripts.script_trainer import Script, ScriptExecutor
+from shoal.runtime.scripts.script import Script
+from shoal.runtime.scripts.script_trainer import ScriptExecutor
 from shoal.runtime.step.setup import Executor, Parts, mixing_options
 from shoal.runtime.step.trainer import StepHook, Trainer
 from shoal.utils import registry
@@ -100,6 +103,7 @@ async def work(
     is_expelled: Callable[[Peer], bool] = lambda peer: False,
     on_work: Callable[[Mapping[Peer, float]], None] = lambda work: None,
     on_rest: Callable[[], object] = gc.collect,
+    channel: Channel | None = None,
 ) -> Outcome:
     """Train as one peer of a run.
 
@@ -123,6 +127,8 @@ async def work(
     and stop. A member that finishes without them keeps the result for them for up to `keep_s`. It first drops its
     model, and calls `on_rest` to free that memory. The host does not look for a member of which `is_expelled` is
     true. `on_work` gets every member's FLOPs in the model whenever they change.
+
+    The job of a shared script has its steps computed through `channel`, by default by the script that has started it.
 
     Timing mode simulates only the training steps, without evaluation, checkpoints or loss reports.
     """
@@ -158,12 +164,18 @@ async def work(
         on_work=on_work,
         on_rest=on_rest,
     )
-    take_part = partial(_take_part, world, job, plan)
+    script = None
+    if is_shared(job):
+        channel = channel or ProcessChannel(int(job.model.args["size"]))
+        script = Script(world, job, channel, should_stop=should_stop, ends_run=ends_run)
+    take_part = partial(_take_part, world, job, plan, script)
     outcome = await take_part(run_options, history)
     return await ResultKeeper(world, job, run_options, take_part, history).keep(outcome)
 
 
-async def _take_part(world: World, job: Job, plan: Plan, run_options: RunOptions, history: History) -> Outcome:
+async def _take_part(
+    world: World, job: Job, plan: Plan, script: Script | None, run_options: RunOptions, history: History
+) -> Outcome:
     """From loading the model to the outcome. Nothing that refers to the model outlives this call."""
     pooled = world.open and is_pooled(job)
     refuse_unfederated_plan(job, plan, pooled=pooled)
@@ -173,7 +185,6 @@ async def _take_part(world: World, job: Job, plan: Plan, run_options: RunOptions
     monitor = Monitor(world, links, job.run.steps)
     float16 = own_float16.Float16State(run_options.tell)
     scoring = Scoring(world, job, lambda: history.code_owners) if job.grpo.rewards and world.numeric else None
-    script = Script(job) if is_shared(job) else None
     executor = partial(
         select_executor,
         monitor=monitor if world.open else None,
@@ -184,7 +195,7 @@ async def _take_part(world: World, job: Job, plan: Plan, run_options: RunOptions
     )
     run_options = replace(run_options, executor=executor)
     if scoring is None:
-        return await _run(world, job, plan, run_options, history, monitor)
+        return await _run(world, job, plan, run_options, history, monitor, script)
     supervision = Supervision(job, scoring, run_options)
     return await supervision.outcome_of(_run(world, job, plan, supervision.run_options, history, monitor))
 
@@ -196,6 +207,7 @@ async def _run(
     run_options: RunOptions,
     history: History,
     monitor: Monitor,
+    script: Script | None = None,
 ) -> Outcome:
     membership: Membership = Fixed(world, job, plan, run_options, history)
     if world.open:
@@ -211,6 +223,8 @@ async def _run(
             supply=None if shards is None else Supply(world, job, run_options, shards, monitor),
         )
         replicas = ReplicaLayout if plan.experts is None else ExpertReplicas
+        if script is not None:
+            replicas = partial(ScriptLayout, script=script)
         layout = StageLayout(member) if is_pooled(job) else replicas(member)
         membership = Controller[Any, Any](member, layout)
     open_budget = cache(partial(Budget, ledger=run_options.ledger))

@@ -13,7 +13,7 @@ from shoal.core.world import Peer
 from shoal.data import Drawn
 from shoal.data.block_leases import BlockOrder
 from shoal.job import Job
-from shoal.mixing.group_rule import MOST_STRIDE, follows_rule
+from shoal.mixing.group_rule import MOST_STRIDE
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.decision import Decision, LayoutRules, Role
 from shoal.runtime.elastic.replicas.assignment import Assignment, assign, recovery_of, settled
@@ -30,7 +30,7 @@ from shoal.runtime.elastic.replicas.tuning import Tuner, is_adaptive
 from shoal.runtime.elastic.reports import Reports, final_holders, servers
 from shoal.runtime.elastic.shards import leasing
 from shoal.runtime.hooks.federation import has_sites
-from shoal.runtime.scripts.jobs import trains_all_weights
+from shoal.runtime.scripts.jobs import follows_group_rule, trains_all_weights
 from shoal.utils.text import names
 
 ROUGH_DEAD_BAND = 0.35
@@ -158,7 +158,7 @@ class ReplicaRules(LayoutRules[MemberState, Assignment]):
         reports = sound_reports(reports)
         computes = {peer: report.compute for peer, report in reports.items()}
         is_rough = any(each.is_rough for each in computes.values())
-        has_rule = follows_rule(self.job.optimizer.name, is_private=self.job.data.private) and not is_rough
+        has_rule = follows_group_rule(self.job) and not is_rough
         tuner = Tuner(
             plan=self._plan,
             micro=max(1, min(each.micro for each in computes.values())),
@@ -173,6 +173,7 @@ class ReplicaRules(LayoutRules[MemberState, Assignment]):
             machines={peer: each.machine for peer, each in computes.items()},
             byte_s={peer: each.byte_s for peer, each in computes.items()},
             memory_byte_s={peer: each.memory_byte_s for peer, each in computes.items()},
+            exchange_s={peer: each.exchange_s for peer, each in computes.items()},
             without_data=self.without_data(reports) if self._tunes else frozenset(),
             lapses={peer: report.progress.lapses for peer, report in reports.items()},
             stall_s=self.job.run.peer_deadline,

@@ -55,6 +55,7 @@ class Tuner(StepTimes):
         present: the choice in force, if any.
         arriving: the members that have been catching up in order to take part in it.
         without_data: the members that get no samples, because they have no block of the corpus yet.
+        exchange_s: as in `Compute`. Deltas take one piece of it in a step, and a member that is alone none.
         lapses, stall_s: how often the members lose each other, and how long it takes them to notice.
     """
 
@@ -67,6 +68,7 @@ class Tuner(StepTimes):
     present: Choice | None = None
     arriving: frozenset[Peer] = frozenset()
     without_data: frozenset[Peer] = frozenset()
+    exchange_s: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     lapses: Intervals = field(default_factory=dict[Peer, dict[Peer, float]])
     stall_s: float = 0.0
 
@@ -257,10 +259,14 @@ class Tuner(StepTimes):
         total = sum(map(self.speed_of, holders))
         return min(self.seconds(peer, self.batch * self.speed_of(peer) / total) for peer in holders)
 
+    def _with_exchange(self, group: Group, shares: Shares, period: int) -> Group:
+        seconds = max(self.exchange_s.get(peer, 0.0) for peer, share in shares.items() if share) / period
+        return replace(group, compute_s=group.compute_s + seconds) if seconds and len(shares) > 1 else group
+
     def _priced(self, shares: Shares, method: Method, group: Group | None = None) -> Choice:
         holders = self.holders
         options = method.options
-        group = group or self.group(shares)
+        group = self._with_exchange(group or self.group(shares), shares, options.get("period") or 1)
         step_s = method.step_s(group)
         job_step_s = step_s / group.stride
         members = effective_members(group.shares)

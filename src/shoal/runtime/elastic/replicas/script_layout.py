@@ -1,0 +1,79 @@
+"""Replicas whose steps their users' scripts compute; see `shoal.runtime.scripts`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from shoal.runtime.elastic.layout import MemberContext
+from shoal.runtime.elastic.notices import LeaderNotice
+from shoal.runtime.elastic.replicas.layout import ReplicaLayout
+from shoal.runtime.elastic.replicas.member_state import MemberState
+from shoal.runtime.elastic.reports import MemberReport
+from shoal.runtime.scripts.script import Script
+from shoal.runtime.step.setup import Parts
+
+JUMP = 2.0
+"""If a script's speed differs by this factor from its earlier timings, those are forgotten."""
+
+
+class ScriptLayout(ReplicaLayout):
+    """It meets other members with the step and the weights that `script` has reached, and follows its speed."""
+
+    def __init__(self, member: MemberContext, script: Script) -> None:
+        super().__init__(member)
+        self._script = script
+        self._was_late = False
+        self._owes_speed = False
+        """Whether the others have yet to hear the script's speed, because it was unknown or the script was late."""
+        self._followed_step: int | None = None
+        """The steps that the others have done, while this member is on standby."""
+
+    async def report(self, last: Parts | None, common: MemberReport[Any]) -> MemberReport[MemberState]:
+        self._followed_step = None
+        if len(self._world.peers) > 1 and not self._lineage.is_new:
+            (block,) = self._participant(last).blocks
+            self._history.move_to(await self._script.recall(self._history.done, block))
+        self._follow_speed()
+        self._owes_speed = len(self._world.peers) > 1 and not self._is_timed
+        report = await super().report(last, common)
+        return replace(report, compute=replace(report.compute, exchange_s=self._script.exchange_s()))
+
+    def poll(self) -> None:
+        script = self._script
+        script.collect()
+        has_jumped = self._follow_speed()
+        if script.is_late and not self._was_late:
+            self._monitor.renew("this member's script keeps the others waiting")
+        elif self._owes_speed and self._is_timed:
+            self._owes_speed = False
+            self._monitor.renew("this member's speed is known")
+        elif has_jumped:
+            self._monitor.judge_own_speed(self._followed_step or self._history.done)
+        self._was_late = script.is_late
+        if self._followed_step is not None:
+            script.time_again(self._followed_step)
+
+    async def follow(self, last: Parts | None, notice: LeaderNotice) -> None:
+        if notice.report is not None and (fields := notice.report.step_fields) is not None:
+            self._followed_step = fields["step"]
+            self._monitor.judge_own_speed(fields["step"])
+        await super().follow(last, notice)
+
+    def _stand_by(self, step: int) -> None:
+        self._followed_step = step
+        super()._stand_by(step)
+
+    @property
+    def _is_timed(self) -> bool:
+        return self._script.row_s() > 0 and not self._script.is_late
+
+    def _follow_speed(self) -> bool:
+        """Whether the script's time has jumped. It is the shorter of two steps', so that is no single delay."""
+        speed = self._monitor.speed
+        row_s = self._script.row_s()
+        if 1 / JUMP < row_s * speed.samples_per_s < JUMP:
+            return False
+        speed.forget()
+        speed.record(1, row_s)
+        return True
