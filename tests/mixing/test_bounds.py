@@ -53,8 +53,25 @@ def test_little_is_left_of_a_delta_far_beyond_the_others_and_nothing_of_an_updat
     assert Judge().updates(sizes) == ({"m0": 0.0} if size > 3 else {})
 
 
-def test_a_quarter_of_the_members_cannot_raise_each_others_bounds():
-    assert Judge().deltas(EIGHT | {"b": 30.0, "f": 30.0}) == pytest.approx({"b": 0.01, "f": 0.01})
+@pytest.mark.parametrize("count", [3, 4, 5, 6, 7, 8, 33])
+def test_no_minority_can_raise_or_lower_the_bounds(count):
+    sound = {f"m{n}": 1.0 for n in range(count)}
+    minority = [*sound][: (count - 1) // 2]
+    assert Judge().deltas(sound | dict.fromkeys(minority, 30.0)) == pytest.approx(dict.fromkeys(minority, 0.01))
+    assert Judge().updates(sound | dict.fromkeys(minority, 10.0)) == dict.fromkeys(minority, 0.0)
+    assert Judge().deltas(sound | dict.fromkeys(minority, 1e-3)) == {}
+    assert Judge().updates(sound | dict.fromkeys(minority, 1e-3)) == {}
+
+
+def test_most_owners_together_cannot_exceed_what_momentum_can_give():
+    assert Judge().updates({"a": 31.0, "b": 31.0, "c": 1.0}) == {"a": 0.0, "b": 0.0}
+
+
+def test_momentum_may_outlast_the_deltas_of_all_chunks():
+    judge = Judge()
+    for t in range(50):
+        judge.round = t
+        assert judge.updates(dict.fromkeys(EIGHT, 20 * 0.9**t), dict.fromkeys(EIGHT, 0.5**t)) == {}
 
 
 @pytest.mark.parametrize("kind", ["deltas", "updates"])
@@ -108,7 +125,7 @@ def test_owners_that_take_turns_are_compared_with_earlier_rounds():
         judge.round = t
         owner = "abcd"[t % 4]
         assert judge.updates({owner: 30.0 if owner == "d" else 1.0}) == ({"d": 0.0} if owner == "d" else {})
-        assert judge.bounds.faulty == (("d",) if t == 43 else ())
+        assert judge.bounds.suspicion.faulty == (("d",) if t == 43 else ())
 
 
 def test_a_first_or_only_owner_is_bounded_by_what_momentum_can_give():
@@ -128,8 +145,33 @@ def test_a_fault_persists_after_four_periods_although_the_members_other_messages
         judge.round = t
         judge.deltas(EIGHT)
         judge.updates(EIGHT | {"c": 10.0})
-        verdicts.append((judge.bounds.suspects, judge.bounds.faulty))
+        verdicts.append((judge.bounds.suspicion.suspects, judge.bounds.suspicion.faulty))
     assert verdicts == [((), ())] * 29 + [(("c",), ())] * 10 + [(("c",), ("c",))]
+
+
+def after_rounds(count, sizes, earlier=None):
+    """The suspicion at the end of an epoch with these sizes of deltas."""
+    judge = Judge()
+    if earlier is not None:
+        judge.bounds.suspicion.inherit(earlier)
+    for judge.round in range(count):
+        judge.deltas(sizes)
+    return judge.bounds.suspicion
+
+
+def test_a_fault_persists_over_short_epochs_and_an_absence():
+    first = after_rounds(10, EIGHT | {"c": 10.0})
+    absent = after_rounds(100, {"a": 1.0, "b": 1.0}, first)
+    assert (absent.doubted, absent.suspects) == (("c",), ())
+    assert after_rounds(5, EIGHT | {"c": 10.0}, absent).faulty == ()
+    assert after_rounds(6, EIGHT | {"c": 10.0}, absent).faulty == ("c",)
+
+
+def test_a_member_that_returns_repaired_is_no_suspect_and_is_doubted_for_a_while():
+    faulty = after_rounds(100, EIGHT | {"c": 10.0})
+    repaired = after_rounds(1, EIGHT, faulty)
+    assert (repaired.doubted, repaired.suspects, repaired.faulty) == (("c",), (), ())
+    assert after_rounds(30, EIGHT, faulty).doubted == ()
 
 
 def test_occasional_excesses_are_forgiven():
@@ -137,7 +179,7 @@ def test_occasional_excesses_are_forgiven():
     for t in range(400):
         judge.round = t
         judge.deltas(EIGHT | {"c": 5.0 if t % 80 < 20 else 1.0})
-        assert not judge.bounds.suspects
+        assert not judge.bounds.suspicion.suspects
 
 
 def test_a_size_is_the_sum_in_the_order_of_the_blocks():

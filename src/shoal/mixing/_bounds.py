@@ -1,6 +1,6 @@
-"""Bounds what each member adds to a round of streamed deltas by what the others add.
+"""Bounds what each member adds to a round of streamed deltas by what most members add.
 
-This is for broken hardware and wrong settings. A determined attacker can stay within the bounds.
+Any minority may be faulty. This is for broken hardware and wrong settings: an attacker can stay within the bounds.
 
 A message's *size* is the root mean square of its signs' magnitudes. A delta that is r times its bound is multiplied by
 1 / r²: a slight excess costs little, and a gross one nearly vanishes. Its sender subtracts all of it as usual, so the
@@ -25,22 +25,14 @@ from shoal.core.world import Peer
 from shoal.errors import BadMessage
 from shoal.mixing._guard import EXPLODED, Guard
 from shoal.mixing.group_rule import LONGEST_MEMORY
+from shoal.mixing.suspicion import Suspicion
 
 MULTIPLE = 3.0
 """A message may be this many times as large as those of the others."""
-TOLERATED = 4
-"""One in this many members may be faulty without raising the bounds, and one always may."""
-PATIENCE = 4
-FEWEST_ROUNDS = 16
-"""A fault persists after `PATIENCE` periods, but at least these rounds. Work that was held up is sent in less."""
-FORGIVEN = 0.5
-"""The rounds beyond the bound that one round within it makes up for."""
-SUSPECT_SHARE = 0.75
-"""By the time that one member finds a fault persistent, the others have counted at least this share of its rounds."""
 
 
 class Bounds:
-    """One member's bounds and verdicts in one membership epoch. Call `contributions` and `updates` in a computation.
+    """One member's bounds in one membership epoch. Call `contributions` and `updates` in a computation.
 
     Both return a factor for each message. It is 0.0 for one that must be skipped, whose values may not be finite.
 
@@ -51,8 +43,8 @@ class Bounds:
 
     def __init__(self, guard: Guard, period: int) -> None:
         self._guard = guard
-        self._period = period
-        self._patience = max(FEWEST_ROUNDS, PATIENCE * period)
+        self._decay = 1 - 1 / (LONGEST_MEMORY * period)
+        self.suspicion = Suspicion(period)
         self.seniority: Sequence[Peer] = ()
         """The members, the longest-serving first. Of only two messages, the senior's is trusted. All members must have
         the same list."""
@@ -61,19 +53,8 @@ class Bounds:
         self._latest: dict[Peer, tuple[float, float]] = {}
         """Owner → the size of its latest update, and the usual size of the deltas in it."""
         self._usual_delta = 0.0
-        self._judged_at: dict[tuple[Peer, str], int] = {}
-        self._excesses: dict[tuple[Peer, str], float] = {}
-        """Member and kind of message → its rounds beyond the bound, less those that are `FORGIVEN`."""
-
-    @property
-    def suspects(self) -> tuple[Peer, ...]:
-        """The members whose faults persist, or nearly do."""
-        return self._beyond(SUSPECT_SHARE * self._patience)
-
-    @property
-    def faulty(self) -> tuple[Peer, ...]:
-        """The members whose faults persist."""
-        return self._beyond(self._patience)
+        self._largest_delta = 0.0
+        """The largest usual size of any chunk's deltas. It decays as slowly as momentum can."""
 
     def contributions(
         self, t: int, magnitudes: Mapping[Peer, Tensor], samples: Mapping[Peer, int]
@@ -106,8 +87,9 @@ class Bounds:
         """The factors of the owners' updates. All members must call this for the same rounds, in their order.
 
         Each is compared with the latest update of every other owner. Some parameters move much further than others, so
-        it is within its bound if its size is like theirs, or if its ratio to the deltas of its chunk is. Until there
-        are three owners, that ratio is also compared with the largest that momentum can give.
+        it is within its bound if its size is like theirs, or if its ratio to the deltas of its chunk is. Most
+        owners may be faulty although most members are sound, so it is also compared with the most that momentum can
+        make of the deltas.
 
         Args:
             magnitudes: on the host.
@@ -123,8 +105,8 @@ class Bounds:
         expected = self._of_others([*self._latest], np.maximum(values, deltas[:, None] * gains))
         if len(self._latest) > 2:
             self._usual_delta = median_low(deltas.tolist())
-        else:
-            expected = {owner: min(expected[owner], LONGEST_MEMORY * usual[owner]) for owner in sizes}
+        self._largest_delta = max([self._decay * self._largest_delta, *(usual[owner] for owner in sizes)])
+        expected = {owner: min(expected[owner], LONGEST_MEMORY * self._largest_delta) for owner in sizes}
         sound = [owner for owner, size in sizes.items() if self._factor(t, owner, "update", size, expected[owner]) == 1]
         return {owner: float(owner in sound) for owner in magnitudes}
 
@@ -139,13 +121,15 @@ class Bounds:
                 sizes[peer] = size
             elif self._guard.on:
                 self._guard.refuse(peer, t, "not finite")
-                self._count(t, peer, kind, is_excessive=True)
+                self.suspicion.count(t, peer, kind, is_excessive=True)
             else:
                 raise BadMessage(peer, t, "deltas: not finite")
         return sizes
 
     def _of_others(self, peers: Sequence[Peer], comparable: NDArray[np.float64]) -> dict[Peer, float]:
         """The size that is expected of each of `peers`; infinite if there is nothing to compare it with.
+
+        It is the largest that the rest of a faulty minority cannot have raised.
 
         Args:
             comparable: at [i, j], the size that the message of member j suggests for that of member i.
@@ -154,7 +138,8 @@ class Bounds:
         if count < 2:
             return dict.fromkeys(peers, math.inf)
         of_others = comparable[~np.eye(count, dtype=np.bool_)].reshape(count, count - 1)
-        expected = dict(zip(peers, np.sort(of_others)[:, -max(1, count // TOLERATED)].tolist(), strict=True))
+        minority = max(1, (count - 1) // 2)
+        expected = dict(zip(peers, np.sort(of_others)[:, -minority].tolist(), strict=True))
         if count == 2:
             expected[next((peer for peer in self.seniority if peer in peers), peers[0])] = math.inf
         return expected
@@ -163,21 +148,10 @@ class Bounds:
         """Nothing is `expected` where the others have not moved yet."""
         ratio = size / expected if expected and self._guard.on else 0.0
         excess = max(1.0, ratio / MULTIPLE)
-        self._count(t, peer, kind, is_excessive=excess > 1)
+        self.suspicion.count(t, peer, kind, is_excessive=excess > 1)
         if ratio > EXPLODED:
             self._guard.refuse(peer, t, f"its {kind} is {ratio:,.0f} times as large as expected")
         return 1 / (excess * excess)
-
-    def _count(self, t: int, peer: Peer, kind: str, *, is_excessive: bool) -> None:
-        """Owners may take turns, so a verdict stands for the rounds since the last one, up to a period."""
-        rounds = min(self._period, t - self._judged_at.get((peer, kind), t - 1))
-        self._judged_at[peer, kind] = t
-        change = rounds if is_excessive else -FORGIVEN * rounds
-        self._excesses[peer, kind] = max(0.0, self._excesses.get((peer, kind), 0.0) + change)
-
-    def _beyond(self, rounds: float) -> tuple[Peer, ...]:
-        excesses = self._excesses.copy()  # a computation may be counting in another thread
-        return tuple(sorted({peer for (peer, _), count in excesses.items() if count >= rounds}))
 
 
 def size_of(magnitudes: Tensor) -> float:

@@ -1,86 +1,37 @@
-"""One faulty member cannot ruin the model: simulated groups with real losses, and mocks of broken machines."""
+"""A faulty minority cannot ruin the model: simulated groups with real losses, and mocks of broken machines."""
 
 import math
-from dataclasses import dataclass, replace
+import string
+from random import Random
 
 import pytest
 import torch
 
+from runtime.elastic.broken import Fault
 from runtime.worker.hosted import Members
 from runtime.worker.test_adaptive import FAST, RUN, homes, plan_of, train
+from shoal.data.tokenizer import save_bytes
 from shoal.errors import Diverged
 from shoal.mixing import _bounds
-from shoal.mixing._delta_exchange import OneHop, TwoHops
-from shoal.mixing._delta_messages import SIGN_BYTES
-from shoal.mixing._deltas import StreamedDeltas
 from shoal.mixing.adaptive import Adaptive
+from shoal.mixing.suspicion import FEWEST_ROUNDS, Suspicion
+from shoal.runtime.elastic.replicas.layout import ReplicaLayout
+from shoal.runtime.step.trainer import Trainer
 from shoal.runtime.worker import work
-from shoal.simulation.virtual.faults import Arrive, Crash, Freeze
+from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, Partition
 from shoal.simulation.virtual.simulation import Simulation
 
 pytestmark = pytest.mark.system
 
-A, B, C, D = (f"p{k:04d}" for k in range(4))
+A, B, C, D, E = (f"p{k:04d}" for k in range(5))
 LINK = (0.002, 1e7)
+SLOW_MERGES = (0.002, 1e5)
 STREAMING = (*RUN, "mixing.period=2", "run.log_every=8")
+UNWATCHED = (*STREAMING, "run.divergence_limit=0")
+"""A faulty member does not end itself."""
+SEVEN = (*UNWATCHED, "batch.size=42", "batch.micro=7")
 EIGHT = (*STREAMING, "mixing.period=4", "batch.size=48", "batch.micro=8")
-SET_ASIDE = "whose deltas or updates keep being far too large or not finite"
-
-
-@dataclass
-class Fault:
-    """Makes the `part` of `peer` so many `times` as large while `is_on`. As `noise`, its signs are random.
-
-    Args:
-        part: "deltas" or "updates" as they are sent, or its learning "rate".
-    """
-
-    peer: str
-    part: str
-    times: float
-    noise: bool = False
-    is_on: bool = True
-
-    def inject(self, patch):
-        generator = torch.Generator().manual_seed(0)
-
-        def broken(rows):
-            rows = rows.clone()
-            magnitudes = rows[:, SIGN_BYTES:].flatten().clone().view(torch.float32)
-            rows[:, SIGN_BYTES:] = (self.times * magnitudes).view(torch.uint8).view(len(rows), -1)
-            if self.noise:
-                rows[:, :SIGN_BYTES].random_(256, generator=generator)
-            return rows
-
-        def break_deltas(start):
-            def starting(exchange, t, piece, own):
-                is_broken = self._affects(exchange._world) and own.samples
-                return start(exchange, t, piece, replace(own, rows=broken(own.rows)) if is_broken else own)
-
-            return starting
-
-        def constructing(mixing, *arguments, **options):
-            construct(mixing, *arguments, **options)
-            take = mixing._outer_step.take
-            if self._affects(mixing.world):
-                mixing._outer_step.take = lambda *given: broken(take(*given))
-
-        async def updating(mixing, block, t):
-            block.lr *= self.times if self._affects(mixing.world) else 1
-            await update(mixing, block, t)
-
-        construct = StreamedDeltas.__init__
-        update = StreamedDeltas.update
-        if self.part == "deltas":
-            for exchange in (OneHop, TwoHops):
-                patch.setattr(exchange, "start", break_deltas(exchange.start))
-        elif self.part == "updates":
-            patch.setattr(StreamedDeltas, "__init__", constructing)
-        else:
-            patch.setattr(StreamedDeltas, "update", updating)
-
-    def _affects(self, world):
-        return self.is_on and world.me == self.peer
+SET_ASIDE = "whose deltas, updates or losses are far from the others'"
 
 
 def loss_of(played):
@@ -117,7 +68,9 @@ def two(make_job):
 
 @pytest.fixture(scope="module")
 def six(make_job):
-    return train(make_job(*EIGHT, "run.steps=56"), homes(6, LINK))
+    with pytest.MonkeyPatch.context() as patch:
+        welcome_newcomers(patch)
+        return train(make_job(*EIGHT, "run.steps=56"), homes(6, LINK))
 
 
 @pytest.mark.parametrize("fault", [Fault(C, "deltas", 1000, noise=True), Fault(A, "updates", math.nan)], ids=repr)
@@ -142,6 +95,7 @@ def test_a_faulty_one_of_four_costs_less_than_the_absence_of_two(make_job, monke
     ],
     ids=repr,
 )
+@pytest.mark.usefixtures("welcomes_newcomers")
 def test_a_faulty_one_of_eight_costs_less_than_the_absence_of_two(make_job, monkeypatch, six, fault):
     fault.inject(monkeypatch)
     require_cheaper_than_absence(train(make_job(*EIGHT, "run.steps=64"), homes(8, LINK)), six, fault.peer)
@@ -156,6 +110,67 @@ def test_without_bounds_such_a_fault_ruins_the_model(make_job, monkeypatch, part
     assert loss_of(played) > math.log(256)
 
 
+@pytest.fixture(scope="module")
+def three(make_job):
+    return train(make_job(*SEVEN, "run.steps=40"), homes(3, LINK))
+
+
+@pytest.mark.parametrize(
+    ("members", "part", "cut_off"),
+    [
+        pytest.param(6, "rate", (), id="rates"),
+        pytest.param(6, "rate", ((C, E),), id="rates, cut off together"),
+        pytest.param(6, "rate", ((C,), (E,)), id="rates, cut off apart", marks=pytest.mark.slow),
+        pytest.param(7, "deltas", (), id="noise among seven"),
+        pytest.param(6, "updates", (), id="updates", marks=pytest.mark.slow),
+    ],
+)
+@pytest.mark.usefixtures("welcomes_newcomers")
+def test_two_faulty_members_cost_less_than_three_absences(make_job, monkeypatch, three, members, part, cut_off):
+    for peer in (C, E):
+        Fault(peer, part, 1000, noise=True).inject(monkeypatch)
+    cuts = [Partition(cut_off, 1.5, 2.0)] if cut_off else []
+    played = train(make_job(*SEVEN, "run.steps=52"), homes(members, LINK), *cuts)
+    first, *_, last = workers(played)
+    assert len(first) == members
+    assert last == [peer for peer in first if peer not in (C, E)]
+    assert played.outcomes[B].seconds <= three.seconds
+    assert loss_of(played) < loss_of(three)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        pytest.param(Fault(C, "rate", 1000), id="named before it is cut off"),
+        pytest.param(Fault(C, "rate", 1000, at=1.5), id="breaks while it is cut off"),
+        pytest.param(Fault(C, "embeddings", 1, at=1.5), id="computes garbage while it is cut off"),
+        pytest.param(Fault(A, "rate", 1000, at=2.5), id="breaks just before a sound one returns"),
+    ],
+)
+def test_a_faulty_members_own_parameters_are_never_averaged_in(make_job, monkeypatch, fault):
+    fault.inject(monkeypatch)
+    played = train(make_job(*STREAMING, "run.steps=48"), homes(4, LINK), Partition(((C,),), 0.8, 2.0))
+    assert loss_of(played) < 3.35
+
+
+def test_a_member_that_was_named_before_it_was_cut_off_is_set_aside_soon_after_its_return(make_job, monkeypatch):
+    Fault(C, "rate", 1000).inject(monkeypatch)
+    played = train(make_job(*UNWATCHED, "run.steps=64"), homes(4, LINK), Partition(((C,),), 0.9, 1.0))
+    assert workers(played) == [[A, B, C, D], [A, B, D]] * 2
+    *_, returned, set_aside = played.choices
+    assert set_aside["step"] - returned["step"] < FEWEST_ROUNDS
+
+
+@pytest.mark.parametrize("is_vetted", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_a_faulty_host_that_gets_further_alone_does_not_replace_the_model(make_job, monkeypatch, is_vetted):
+    if not is_vetted:
+        monkeypatch.setattr(ReplicaLayout, "vetted", lambda layout, reports: reports)
+    Fault(A, "rate", 1000, at=1.5).inject(monkeypatch)
+    cluster = homes(4, SLOW_MERGES, speed={0: 4})
+    played = train(make_job(*UNWATCHED, "run.steps=64"), cluster, Partition(((A,),), 0.8, 1.8))
+    assert (loss_of(played) < 3.3) == is_vetted
+
+
 def test_of_two_the_later_one_is_bounded_although_it_is_first_by_name(make_job, monkeypatch):
     Fault(A, "deltas", 1000).inject(monkeypatch)
     played = train(make_job(*STREAMING, "run.steps=40"), homes(2, LINK), Crash(A, at=0.5), Arrive(A, at=1.0))
@@ -165,9 +180,13 @@ def test_of_two_the_later_one_is_bounded_although_it_is_first_by_name(make_job, 
 
 @pytest.fixture
 def welcomes_newcomers(monkeypatch):
+    welcome_newcomers(monkeypatch)
+
+
+def welcome_newcomers(patch):
     """So few steps would not repay a newcomer, and so small a batch not the owners' flattening."""
-    monkeypatch.setattr("shoal.mixing.prices.Deltas._outer_step_s", lambda method, group: 0.0)
-    monkeypatch.setattr("shoal.mixing.prices.steps_per_exact_step", lambda options, **settings: 1.0)
+    patch.setattr("shoal.mixing.prices.Deltas._outer_step_s", lambda method, group: 0.0)
+    patch.setattr("shoal.mixing.prices.steps_per_exact_step", lambda options, **settings: 1.0)
 
 
 @pytest.mark.usefixtures("welcomes_newcomers")
@@ -223,15 +242,55 @@ def test_under_summed_gradients_only_the_member_whose_gradient_is_not_finite_end
 )
 @pytest.mark.usefixtures("welcomes_newcomers")
 def test_sound_members_of_unequal_speeds_are_never_suspected_nor_newcomers(make_job, monkeypatch, speeds, settings):
-    def counting(bounds, *arguments, **options):
-        count(bounds, *arguments, **options)
-        assert not bounds.suspects
+    def counting(suspicion, *arguments, **options):
+        count(suspicion, *arguments, **options)
+        assert not suspicion.suspects
 
-    count = _bounds.Bounds._count
-    monkeypatch.setattr(_bounds.Bounds, "_count", counting)
+    count = Suspicion.count
+    monkeypatch.setattr(Suspicion, "count", counting)
     cluster = homes(len(speeds), LINK, speed=dict(enumerate(speeds)))
     *_, late, last = cluster.peers
     changes = Arrive(late, at=1.5), Arrive(last, at=3.0), Freeze(B, at=5.0, seconds=0.4)
     played = train(make_job(*STREAMING, *settings), cluster, *changes, first=len(speeds) - 2)
     assert workers(played, A)[-1] == [*cluster.peers]
     assert not [report for _, report in played.told if report.kind == "refused"]
+
+
+def two_kinds_of_text(patch, folder):
+    """The setting of a corpus from which two members get only random symbols, and the others only sentences."""
+
+    def samples(trainer, t, route=None):
+        third = len(trainer.pipeline.loaded.corpus.train) // 3
+        return [2 * third * (trainer.world.me in (B, E)) + sample % third for sample in drawn(trainer, t, route)]
+
+    drawn = Trainer.samples
+    patch.setattr(Trainer, "samples", samples)
+    sentences = "".join(f"line {n}: {n * n % 97} fish swim\n" for n in range(1000))
+    (folder / "text.txt").write_text(sentences + "".join(Random(0).choices(string.punctuation, k=len(sentences))))
+    return f'data.files=["{folder.as_posix()}/text.txt"]'
+
+
+def adapter(folder):
+    """The setting of a small pretrained model with LoRA."""
+    transformers = pytest.importorskip("transformers")
+    sizes = {"hidden_size": 32, "intermediate_size": 48, "num_attention_heads": 2, "num_hidden_layers": 1}
+    torch.manual_seed(1)
+    config = transformers.AutoConfig.for_model("llama", vocab_size=256, **sizes)
+    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder)
+    save_bytes(folder)
+    return f'model={{pretrained="{folder.as_posix()}", adapt={{name="lora", rank=16}}}}'
+
+
+@pytest.mark.parametrize("has_adapter", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["all", "lora"])
+@pytest.mark.usefixtures("welcomes_newcomers")
+def test_sound_members_with_other_data_are_never_set_aside_nor_named(make_job, monkeypatch, tmp_path, has_adapter):
+    settings = [two_kinds_of_text(monkeypatch, tmp_path), "run.steps=48", "run.eval_every=8", "batch.size=24"]
+    if has_adapter:
+        settings.append(adapter(tmp_path / "model"))
+    cluster = homes(6, LINK, speed={0: 2, 2: 1.5})
+    played = train(make_job(*STREAMING, *settings), cluster, Arrive(cluster.peers[-1], at=1.0), first=5)
+    assert played.choices[-1]["mixing"]["momentum"]
+    assert workers(played, A)[-1] == [*cluster.peers]
+    assert not [text for text in notes(played.told, A) if not text.startswith("synchronisation")]
+    if not has_adapter:
+        assert played.losses([B], 8)[-1] > 1.2 * played.losses([A], 8)[-1]

@@ -1,15 +1,25 @@
-"""Which members `decide` sets aside as faulty, from their reports alone."""
+"""Which members are doubted or set aside as faulty, from their reports alone."""
 
 from dataclasses import replace
 
 import pytest
 
 from runtime.worker.test_adaptive import RUN, SLOW, plan_of
+from shoal.core.state.best import Best
 from shoal.data import Drawn, Leases
 from shoal.runtime.elastic.decision import Role, decide
-from shoal.runtime.elastic.replicas.member_state import MemberState
+from shoal.runtime.elastic.replicas.doubts import vetted
+from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, plan_recovery
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
-from shoal.runtime.elastic.reports import Compute, Faults, MemberLinks, MemberProgress, MemberReport, Wishes
+from shoal.runtime.elastic.reports import (
+    Compute,
+    Faults,
+    MemberLinks,
+    MemberProgress,
+    MemberReport,
+    Wishes,
+    agreed_best,
+)
 
 pytestmark = pytest.mark.system
 
@@ -61,7 +71,7 @@ def test_a_member_that_most_judges_suspect_has_no_part_in_the_epoch(rules, repor
     without = decide({peer: report for peer, report in reports.items() if peer != faulty}, None, rules)
     assert decision.with_role(Role.STANDBY) == (faulty,)
     assert decision.order == without.order
-    assert decision.reason.startswith(f"no samples for {faulty}, whose deltas or updates keep being far too large")
+    assert decision.reason.startswith(f"no samples for {faulty}, whose deltas, updates or losses are far from")
 
 
 def test_half_of_the_judges_set_nobody_aside_and_other_members_have_no_vote(rules, reports):
@@ -92,3 +102,69 @@ def test_it_gets_the_final_model(rules, reports):
     finished = changed(reports, [B, C, D], progress=MemberProgress(finished=True))
     assert decide(reports, None, rules).order.hands_over
     assert A in decide(finished, None, rules).active
+
+
+def with_losses(reports, *losses):
+    faults = [Faults(is_judge=True, has_streamed=True, loss=loss) for loss in losses]
+    return {peer: replace(report, faults=own) for (peer, report), own in zip(reports.items(), faults, strict=True)}
+
+
+def gone_on(reports, peers, line, done):
+    """These members have begun a lineage of their own."""
+    held = reports[peers[0]].held
+    drawn = Drawn(leases=Leases(480), since=40, shares=((40, dict.fromkeys(peers, 12 // len(peers))),))
+    return changed(reports, peers, held=replace(held, line=line, lines={"first": 0, line: 480}, done=done, drawn=drawn))
+
+
+def doubted(reports):
+    return [peer for peer, report in vetted(reports).items() if report.held.is_doubted or report.faults.has_strayed]
+
+
+@pytest.mark.parametrize(
+    ("losses", "expected"),
+    [
+        ((3.0, 3.3, 2.0, 3.6), []),
+        ((3.0, 3.0, 4.0, 3.0), [C]),
+        ((1e30, 3.0, 3.0, None), [A]),
+        ((0.01, 0.01, 0.01, 0.05), []),
+        ((3.0, 3.0, 9.0, 9.0), []),
+        ((3.0, 9.0, None, None), []),
+    ],
+)
+def test_a_member_is_doubted_if_its_loss_is_far_above_that_of_a_majority(reports, losses, expected):
+    assert doubted(with_losses(reports, *losses)) == expected
+
+
+def test_losses_are_not_compared_in_a_run_that_has_only_summed_gradients(reports):
+    reports = changed(changed(reports, PEERS, faults=Faults(loss=3.0)), [C], faults=Faults(loss=9.0))
+    assert doubted(reports) == []
+
+
+def test_doubt_needs_two_votes_and_never_falls_on_a_majority(reports):
+    assert doubted(changed(reports, [A], faults=Faults(doubted=(C,)))) == []
+    assert doubted(changed(reports, [A, B], faults=Faults(doubted=(C,)))) == [C]
+    assert doubted(changed(reports, [A, B], faults=Faults(is_judge=True, doubted=(B, C, D)))) == []
+
+
+def test_a_doubted_member_is_left_out_of_the_average_when_deltas_end(reports):
+    states = {peer: report.held for peer, report in vetted(with_losses(reports, 9.0, 3.0, 3.0, 3.0)).items()}
+    moves = plan_recovery(states, [1] * len(states[A].met)).transfers
+    assert {move.to for move in moves} == {*PEERS}
+    assert all(move.senders == dict.fromkeys([B, C, D], 1 / 3) for move in moves)
+
+
+@pytest.mark.parametrize("have_others_begun", [False, True])
+def test_a_member_that_has_strayed_gives_up_its_lead_and_its_evaluations(rules, reports, have_others_begun):
+    reports = gone_on(with_losses(reports, 9.0, 3.0, 3.0, 3.0), [A], "alone", done=90)
+    if have_others_begun:
+        reports = gone_on(reports, [B, C, D], "together", done=42)
+    reports = changed(reports, [A], progress=MemberProgress(best=Best(step=80, evaluated=88, losses={})))
+    assert decide(reports, None, rules).step == 90
+    assert decide(vetted(reports), None, rules).step == reports[B].held.done
+    assert agreed_best(vetted(reports)) is None
+
+
+def test_it_remains_a_stray_on_standby_but_not_without_a_member_that_has_trained_lately(reports):
+    reports = changed(gone_on(reports, [A], "alone", done=90), [A], faults=Faults(has_strayed=True))
+    assert vetted(reports)[A].held.line == NEW
+    assert vetted(changed(reports, [B, C, D], faults=Faults()))[A].held.line == "alone"

@@ -101,6 +101,21 @@ def test_holders_that_differ_send_only_what_they_have_in_common() -> None:
     check(download, 0, 1)
 
 
+def test_the_first_holder_is_outvoted_although_each_has_an_item_of_its_own() -> None:
+    download = Download(None)
+    receiver, *holders = flat(4).peers
+    indices = dict(zip(holders, [(0, 2, 3), (0, 1, 4), (0, 1, 5)], strict=True))
+
+    async def program(world: World) -> None:
+        if world.me == receiver:
+            await fetch(world, download, holders, tag=TAG)
+        else:
+            await serve(world, content_of(*indices[world.me]), receiver, tag=TAG)
+
+    Simulation(flat(4)).run(program)
+    check(download, 0, 1, 4)
+
+
 def test_both_ends_see_the_total_and_the_time_left() -> None:
     lines: dict[Peer, list[str]] = {A: [], B: []}
 

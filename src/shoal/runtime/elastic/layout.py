@@ -138,6 +138,10 @@ class ElasticLayout(ABC, Generic[HeldT, OrderT]):
         """`reports` with each member's `addendum`."""
         return reports
 
+    def vetted(self, reports: Reports[HeldT]) -> Reports[HeldT]:
+        """`reports` without what a faulty member may have spoilt. All members must get the same result."""
+        return reports
+
     @abstractmethod
     async def move(
         self, last: Parts | None, reports: Reports[HeldT], decision: Decision[OrderT], decider: Peer

@@ -53,7 +53,10 @@ class EpochMeeting(Generic[HeldT, OrderT]):
         self._world = without_bypassed(layout.meeting_world)
 
     async def reports(self, own: MemberReport[HeldT]) -> Reports[HeldT]:
-        """All members' reports, with their links measured."""
+        """All members' vetted reports, with their links measured."""
+        return self._layout.vetted(await self._complete_reports(own))
+
+    async def _complete_reports(self, own: MemberReport[HeldT]) -> Reports[HeldT]:
         layout = self._layout
         began = self._world.now()
         reports = self._checked(await self._exchange(own, 0))

@@ -135,17 +135,25 @@ class Wishes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Faults:
-    """A member's findings about deltas and updates that exceed their bounds.
+    """A member's findings about deltas, updates and losses that are far from the others'.
 
     Args:
         is_judge: it has combined others' deltas in the last epoch.
         suspects: the members whose faults then persisted.
+        doubted: the members that have exceeded a bound lately, also in earlier epochs.
         is_set_aside: it has been found faulty itself since it started.
+        has_strayed: the others have refused its state, and it has yet to take theirs.
+        has_streamed: it has streamed deltas since it last stood by.
+        loss: its mean training loss in its last steps, if that can be compared with the others'.
     """
 
     is_judge: bool = False
     suspects: tuple[Peer, ...] = ()
+    doubted: tuple[Peer, ...] = ()
     is_set_aside: bool = False
+    has_strayed: bool = False
+    has_streamed: bool = False
+    loss: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,7 +9,7 @@ where this one has stopped, with whichever members hold the same items.
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
@@ -137,15 +137,15 @@ async def fetch(
 ) -> None:
     """Complete `download` from `holders`, each of which calls `serve`.
 
-    If their contents differ, it is the one of which most has arrived, or else the first holder's. The others then send
-    only the items that they have in common with it.
+    If their contents differ, it is the one of which most has arrived, or else the first holder's, but never one in
+    which most holders have another item. The others then send only the items that they have in common with it.
 
     Raises:
         PeerError: as `transfer`.
     """
     _discard_earlier(world, tag)
     offers = {peer: (await _receive(world, peer, _offer_tag(tag), _Offer)).items for peer in holders}
-    chosen = max(offers, key=lambda peer: download.bytes_of(offers[peer]))
+    chosen = max(offers, key=lambda peer: (not _is_outvoted(offers[peer], offers), download.bytes_of(offers[peer])))
     try:
         download.begin(offers[chosen])
     except ValueError as error:
@@ -161,6 +161,12 @@ async def fetch(
     if (sender := await world.run(download.damaged_by, DISK)) is not None:
         download.clear()
         raise BadMessage(sender, tag.step, f"{tag.kind}: the content has another digest")
+
+
+def _is_outvoted(items: Sequence[Item], offers: Mapping[Peer, Sequence[Item]]) -> bool:
+    """Whether most of the `offers` agree on another item in the place of one of these."""
+    votes = Counter(placed for offer in offers.values() for placed in enumerate(offer))
+    return any(2 * count > len(offers) and item not in items[k : k + 1] for (k, item), count in votes.items())
 
 
 class _Fetch:

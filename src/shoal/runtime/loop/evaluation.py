@@ -7,7 +7,7 @@ epoch's members divide the remaining batches.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any
 
@@ -17,11 +17,12 @@ from shoal.core.decisions import decide_at_leader
 from shoal.core.link_codecs import lossy_activation_codecs
 from shoal.core.raw_text import held_out_targets_per_byte
 from shoal.core.state import Block, best
-from shoal.core.world import Tag, Work
+from shoal.core.world import Peer, Tag, Work
 from shoal.data.text_bytes import bits
 from shoal.job import Job
 from shoal.mixing.capabilities import rounds_of
 from shoal.runtime.loop.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
+from shoal.runtime.loop.cross_check import CrossCheck, Probe
 from shoal.runtime.loop.epoch import Epoch
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.history import Evaluated, History
@@ -30,9 +31,11 @@ from shoal.runtime.loop.report_fields import EvalFields
 from shoal.runtime.loop.reporting import Activity, Report
 from shoal.runtime.loop.revisions import revision_of
 from shoal.runtime.step.evaluate import OnBatch, batch_count, batches, compressed_loss
-from shoal.runtime.step.meter import Meter
+from shoal.runtime.step.meter import Meter, OnRows
 from shoal.runtime.step.trainer import Trainer
 
+EVAL = "eval"
+REPEATED = "eval-repeated"
 BEST = "best"
 REVISION = "revision"
 
@@ -72,17 +75,16 @@ class Evaluator:
         self._distance = (0.0, 0.0)
         self._losses: best.Losses = {}
         """Of the last evaluation, wherever its result is reported."""
+        self._cross_check = CrossCheck.of(epoch.plan, epoch.parts)
         self._initial_sizes = {} if self.parts.loaded is None else sizes_of(self.parts.loaded.model)
 
     async def evaluate(self, done: int) -> None:
         """Held-out loss of the mean model and the workers' distance from it; once per step at most."""
         loaded = self.parts.loaded
         private = self._job.data.private  # federation: each member has its own held-out data
-        peers = self._world.peers
         if self._history.is_evaluated(done) or loaded is None or not (private or len(loaded.corpus.held_out)):
             return
-        agrees = self.parts.mixing.traits.agrees  # false only for the mixing "none"
-        own = private or not agrees
+        own = private or not self.parts.mixing.traits.agrees  # only the mixing "none" does not
         self._show_activity(Activity("evaluating", done))
         with interlude(self._world, "evaluation"):
             mean = await self.refreshed_mean(done)
@@ -92,16 +94,36 @@ class Evaluator:
             self._history.record_partial_baseline(evaluated)
             return
         self._history.record_evaluation(done)
+        chooses_best = bool(done) and self._job.run.keep_best
+        report = self._reporter(done, mean, is_compressed=bool(compressed))
+        if self._cross_check is None:
+            self._meter.gather(EVAL, done, self._row(evaluated, compressed), report)
+        else:
+            await self._sum_sound_parts(done, evaluated, report, is_decisive=chooses_best or self._history.is_at_end)
+        if chooses_best:
+            with interlude(self._world, "evaluation"):
+                await self._agree_on_best(done)
+
+    def _row(self, evaluated: Evaluated, compressed: Sequence[float] = ()) -> list[float]:
+        """This worker's numbers for `_reporter`."""
         loss, weight, *predictions = evaluated.sums
+        return [*compressed, loss, weight, *self._distance, *predictions]
+
+    def _reporter(self, done: int, mean: MeanModel, *, is_compressed: bool) -> OnRows:
+        """A function that reports the present evaluation from all workers' rows, whenever those arrive."""
+        loaded = self.parts.loaded
+        assert loaded is not None
+        private = self._job.data.private
+        peers = self._world.peers
         counter = self.parts.trainer.pipeline.evaluated
         examples = counter.take_examples()
-        apart = self._distance
         unlike = mean.unlike
-        agrees = agrees and self._known_model() is None  # distances from it are private, or no sign of drift
+        # Distances from a known model are private, or no sign of drift.
+        agrees = self.parts.mixing.traits.agrees and self._known_model() is None
 
-        def then(rows: list[list[float]]) -> None:
-            compressed_sum = sum(row[0] for row in rows) if compressed else None
-            rows = [row[len(compressed) :] for row in rows]
+        def report(rows: list[list[float]]) -> None:
+            compressed_sum = sum(row[0] for row in rows) if is_compressed else None
+            rows = [row[int(is_compressed) :] for row in rows]
             losses, weights, distances, norms, *predictions = zip(*rows, strict=True)
             loss = sum(losses)
             weight = sum(weights)
@@ -132,10 +154,44 @@ class Evaluator:
             if fields["drift"] is not None:
                 self._warn_drift(done, fields["drift"], unlike)
 
-        self._meter.gather("eval", done, [*compressed, loss, weight, *apart, *predictions], then)
-        if done and self._job.run.keep_best:
-            with interlude(self._world, "evaluation"):
-                await self._agree_on_best(done)
+        return report
+
+    async def _sum_sound_parts(self, done: int, evaluated: Evaluated, report: OnRows, *, is_decisive: bool) -> None:
+        """Report without the members whose probes are wrong. If the evaluation `is_decisive`, wait for that verdict,
+        and repeat it without them, since a loss on fewer batches cannot be compared with others."""
+        assert self._cross_check is not None
+        assert self.mean is not None
+        check = self._cross_check
+        peers = self._world.peers
+        wrong: dict[Peer, str] = {}
+
+        def judge(rows: list[list[float]]) -> None:
+            probes = {peer: Probe(*row[: len(probe)]) for peer, row in zip(peers, rows, strict=True)}
+            wrong.update(check.judge(probes))
+            for text in wrong.values():
+                self._tell(Report(kind="note", fields={"step": done, "text": text}))
+            if not (wrong and is_decisive):
+                parts = [row[len(probe) :] for row in rows]
+                report([[0.0] * len(part) if peer in wrong else part for peer, part in zip(peers, parts, strict=True)])
+
+        with interlude(self._world, "evaluation"):
+            probe = await check.probe(done, self.mean.copy, own_loss=evaluated.sums[0])
+            self._meter.gather(EVAL, done, [*probe, *self._row(evaluated)], judge)
+            if not is_decisive:
+                return
+            await self._meter.flush()
+            if wrong:
+                self._meter.gather(REPEATED, done, self._row(await self._repeat(done, self.mean.copy, wrong)), report)
+
+    async def _repeat(self, done: int, mean: nn.Module, left_out: Collection[Peer]) -> Evaluated:
+        """This worker's part of an evaluation without the members that are `left_out`."""
+        me = self._world.me
+        trainer = self.parts.trainer
+        shares = {peer: share for peer, share in self._epoch.plan.shares.items() if peer not in left_out}
+        batches_per_sample = batch_count(trainer.pipeline) / sum(shares.values())
+        before = sum(share for peer, share in shares.items() if peer < me)
+        part = range(round(batches_per_sample * before), round(batches_per_sample * (before + shares.get(me, 0))))
+        return await _evaluate(trainer, done, mean, part, partial(self._show_batch, done), own=True)
 
     @cached_property
     def _targets_per_byte(self) -> float | None:

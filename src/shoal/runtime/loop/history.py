@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -18,6 +19,8 @@ from shoal.runtime.loop.early_stopping import is_last_step
 from shoal.runtime.loop.lifecycle import Event, Lifecycle, Model, transition
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.step.meter import Tally
+
+RECENT_STEPS = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,8 +46,18 @@ class ReportInterval:
         """The sums of a report that is still under way."""
         self.last_loss: float | None = None
         """This worker's mean loss in the interval before."""
+        self._recent = deque[Tally](maxlen=RECENT_STEPS)
+
+    @property
+    def recent_loss(self) -> float | None:
+        """This worker's mean loss in its last few steps, whatever the interval."""
+        return Tally(sum(step.loss for step in self._recent), sum(step.weight for step in self._recent)).mean()
+
+    def forget_recent_loss(self) -> None:
+        self._recent.clear()
 
     def add(self, step: Tally) -> None:
+        self._recent.append(step)
         self._tally.add(step.loss, step.weight)
         self._tally.flops += step.flops
         self._tally.extra_flops += step.extra_flops

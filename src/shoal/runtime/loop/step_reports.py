@@ -9,6 +9,7 @@ from shoal.core.world import Peer
 from shoal.data.accounting import accounting_of
 from shoal.job import Job
 from shoal.runtime.loop.contributions import contribution, contribution_fields, workload
+from shoal.runtime.loop.cross_check import bounded_mean, has_majority
 from shoal.runtime.loop.epoch import Epoch, RunOptions
 from shoal.runtime.loop.history import History
 from shoal.runtime.loop.report_fields import RefusedFields, StartFields, StepFields
@@ -87,6 +88,8 @@ class StepReporter:
                 "received_bytes": int(received),
                 "seconds": world.now(),
             }
+            if has_majority(self._epoch.plan, parts):  # streamed deltas
+                fields["loss"] = bounded_mean([(row[0], row[1]) for row in rows])
             if world.open:  # an elastic run shows what each member contributes
                 contributions = {peer: row[5 : len(values)] for peer, row in zip(peers, rows, strict=True)}
                 shares = contribution_fields(contributions, world.me)

@@ -1,18 +1,25 @@
-"""One member's part in setting faulty members aside; `shoal.runtime.elastic.replicas.faulty` has the rules."""
+"""One member's part in dealing with faulty members. `faulty.py` and `doubts.py` have the rules."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
+from dataclasses import replace
 
 from shoal.core.world import Peer, Work
 from shoal.mixing.agreed import AGREED
 from shoal.mixing.capabilities import Rounds, rounds_of
+from shoal.mixing.suspicion import Suspicion
 from shoal.runtime.elastic.layout import MemberContext
 from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.faulty import faulty_members
 from shoal.runtime.elastic.replicas.member_state import MemberState
+from shoal.runtime.elastic.replicas.tuning import is_adaptive
 from shoal.runtime.elastic.reports import Faults, Reports
 from shoal.utils.text import names
+
+HIGHEST_LOSS = 1e30
+"""Stands for one that is not finite."""
 
 
 class FaultWatch:
@@ -23,21 +30,40 @@ class FaultWatch:
         self._member = member
         self._rounds: Rounds | None = None
         """The algorithm of the current epoch, if this member streams deltas in it."""
+        self._suspicion: Suspicion | None = None
+        """That of the last epoch with deltas, unless this member has stood by since."""
         self._is_set_aside = False
+        self._has_strayed = False
         self._silent_until = 0
         """The step before which this member asks for no further epoch. If the other judges disagree, it asks again only
         when twice the steps are done."""
 
-    def report(self) -> Faults:
+    def report(self, participant: Participant) -> Faults:
+        faults = Faults(is_set_aside=self._is_set_aside, has_strayed=self._has_strayed, loss=self._loss(participant))
+        if self._suspicion is None:
+            return faults
+        faults = replace(faults, has_streamed=True, doubted=self._suspicion.doubted)
         if self._rounds is None or not self._rounds.bounds.is_judge:
-            return Faults(is_set_aside=self._is_set_aside)
-        return Faults(is_judge=True, suspects=self._rounds.bounds.suspects, is_set_aside=self._is_set_aside)
+            return faults
+        return replace(faults, is_judge=True, suspects=self._suspicion.suspects)
+
+    def _loss(self, participant: Participant) -> float | None:
+        """None if the job cannot stream deltas, or has an objective such as rewards, which says nothing of a model."""
+        loaded = participant.parts.loaded
+        loss = self._member.history.interval.recent_loss
+        if loss is None or loaded is None or loaded.task.objective or not is_adaptive(self._member.job):
+            return None
+        return float(f"{loss:.3g}") if math.isfinite(loss) else HIGHEST_LOSS
 
     async def decided(self, participant: Participant, reports: Reports[MemberState]) -> None:
         """Act on the verdict in `reports`. A faulty member drops its own progress, so that it keeps and saves only
         sound weights."""
         world = self._member.world
+        self._has_strayed = reports[world.me].faults.has_strayed
         faulty = faulty_members(reports)
+        if self._suspicion is not None:
+            for peer in faulty:  # it remembers the verdict itself, until it is restarted
+                self._suspicion.pardon(peer)
         if {*faulty} - {peer for peer, report in reports.items() if report.faults.is_set_aside}:
             self._silent_until = 0
         if world.me not in faulty or self._is_set_aside:
@@ -54,14 +80,24 @@ class FaultWatch:
     def begin(self, participant: Participant | None, seniority: Sequence[Peer] = ()) -> None:
         """Start watching an epoch. `participant` is None if this member takes no steps in it."""
         self._rounds = None if participant is None else rounds_of(participant.mixing)
-        if self._rounds is not None:
-            self._rounds.bounds.seniority = seniority
+        if participant is None or self._has_strayed:  # its last steps are not those of the model that it will have
+            self._member.history.interval.forget_recent_loss()
+            self._suspicion = None
+        if participant is not None:
+            self._has_strayed = False
+        if self._rounds is None:
+            return
+        bounds = self._rounds.bounds
+        bounds.seniority = seniority
+        if self._suspicion is not None:
+            bounds.suspicion.inherit(self._suspicion)
+        self._suspicion = bounds.suspicion
 
     def before_step(self) -> None:
         """A judge asks for an epoch once a fault persists."""
         done = self._member.history.done
         if self._rounds is None or not self._rounds.bounds.is_judge or done < self._silent_until:
             return
-        if faulty := self._rounds.bounds.faulty:
+        if faulty := self._rounds.bounds.suspicion.faulty:
             self._silent_until = 2 * done
-            self._member.monitor.renew(f"the deltas or updates of {names(faulty)} keep exceeding their bounds")
+            self._member.monitor.renew(f"the deltas, updates or losses of {names(faulty)} are far from the others'")

@@ -1,4 +1,5 @@
-"""Sets aside the machines whose streamed deltas or updates keep exceeding their bounds (`shoal.mixing._bounds`).
+"""Sets aside the machines whose streamed deltas or updates keep exceeding their bounds (`shoal.mixing._bounds`), or
+whose losses are wrong (`shoal.runtime.loop.cross_check`).
 
 The members that combine deltas are the *judges*, and report their suspects. A machine that most of them suspect is put
 on standby. The decision is made as if it had left, so it gets no samples and no chunk, and nobody takes its state. It
@@ -53,7 +54,7 @@ def seniority(reports: Reports[MemberState], before: Sequence[Peer]) -> tuple[Pe
 
 
 def set_aside_reason(peers: Collection[Peer]) -> str:
-    return f"no samples for {names(peers)}, whose deltas or updates keep being far too large or not finite; {REMEDY}"
+    return f"no samples for {names(peers)}, whose deltas, updates or losses are far from the others'; {REMEDY}"
 
 
 def waiting_reason(peers: Collection[Peer]) -> str:

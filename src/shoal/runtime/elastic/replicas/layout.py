@@ -24,6 +24,7 @@ from shoal.runtime.elastic.layout import ElasticLayout, MemberContext
 from shoal.runtime.elastic.notices import LeaderNotice
 from shoal.runtime.elastic.participant import Participant, TrainerParticipant
 from shoal.runtime.elastic.replicas.assignment import Assignment, recovery_of, settled
+from shoal.runtime.elastic.replicas.doubts import vetted
 from shoal.runtime.elastic.replicas.fault_watch import FaultWatch
 from shoal.runtime.elastic.replicas.final_model import rival_holders
 from shoal.runtime.elastic.replicas.forecast import ReplicaForecast
@@ -153,7 +154,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
             settled={*self._world.peers} <= {*self._finished_with},
         )
         held = abridged(self._recovery.completed(replace(state, initial=initial, is_host=common.wishes.is_host)))
-        return replace(common, held=held, compute=compute, progress=progress, faults=self._faults.report())
+        return replace(common, held=held, compute=compute, progress=progress, faults=self._faults.report(participant))
 
     async def _initial_digest(self, participant: Participant) -> str:
         """The digest of the untrained buckets, for `MemberState.initial`; empty if the members need not compare
@@ -170,7 +171,10 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         return "" if fits else "not of this model"
 
     def rival_holders(self, reports: Reports[MemberState]) -> list[Peer]:
-        return rival_holders(reports)
+        return [peer for peer in final_holders(reports) if reports[peer].faults.has_strayed] or rival_holders(reports)
+
+    def vetted(self, reports: Reports[MemberState]) -> Reports[MemberState]:
+        return vetted(reports)
 
     def addendum(self, reports: Reports[MemberState]) -> MemberState | None:
         return self._lineage.addendum(_held(reports))

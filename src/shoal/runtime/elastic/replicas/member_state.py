@@ -89,6 +89,7 @@ class MemberState(LineageRecord):
         snapshot, received: the name of the base that is a snapshot, and the share of it that this member has.
         lag: the steps that its agreed weights lack because they were set back.
         is_host: its user waits for the result.
+        is_doubted: its own parameters are not averaged; see `shoal.runtime.elastic.replicas.doubts`.
         digests: name → digest of its job, data and model.
     """
 
@@ -99,6 +100,7 @@ class MemberState(LineageRecord):
     received: float = 0.0
     lag: int = 0
     is_host: bool = False
+    is_doubted: bool = False
     digests: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -430,6 +432,7 @@ def _transfers(
             for line in counting:
                 if line in averaged:
                     members = sorted(peer for peer, each in partitions[line].items() if each.line == line)
+                    members = [peer for peer in members if not reports[peer].is_doubted] or members
                     senders |= dict.fromkeys(members, weights[line] / len(members))
                     continue
                 senders[nearest(to, holders_of(line, k), size)] = weights[line]
