@@ -103,6 +103,10 @@ def save_miniature(
     torch.manual_seed(0)  # what a test draws next must not depend on the cache
 
 
+def forget_miniatures() -> None:
+    _saved.clear()
+
+
 def _build_miniature(kind: str, folder: Path, dtype: torch.dtype, auto: str, changes: dict[str, Any]) -> None:
     build = getattr(transformers, auto).from_config
     torch.manual_seed(0)

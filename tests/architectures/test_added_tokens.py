@@ -35,7 +35,7 @@ def save_model(kind: str, folder: Path, plan: str = "data-parallel", **changes: 
 
 def export(shoal: Shoal, step: Step, out: Path, *options: str) -> Path:
     ran = shoal("export", step.run, "--out", out, *options)
-    assert ran.status == 0, ran.err
+    assert ran.status == 0 and "checked it on" in ran.out, ran.err
     return out
 
 

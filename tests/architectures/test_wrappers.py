@@ -59,7 +59,7 @@ def test_a_wrapper_trains_its_language_model_with_checkpointing(
 
     for options in ((), ("--merge",)):
         ran = shoal("export", step.run, "--out", tmp_path / f"export{len(options)}", *options)
-        assert ran.status == 0, ran.err
+        assert ran.status == 0 and "checked it on" in ran.out, ran.err
     base = transformers.AutoModelForImageTextToText.from_pretrained(tmp_path / "model")
     loaded = PeftModel.from_pretrained(base, tmp_path / "export0")
     assert {name.replace(".default", "") for name, _ in loaded.named_parameters() if "lora_B" in name} == {

@@ -157,8 +157,9 @@ def test_a_typical_machine_trains_resumes_answers_and_exports(home, machine, set
     assert "Stand-in" in notices
     assert all(answer.choices[0].message.content.startswith(typical.ANSWER_WORD) for answer in answers)
 
-    home.run("export", RUN, "--out", "adapter")
-    home.run("export", RUN, "--merge", "--out", "merged")
+    for options in (("--out", "adapter"), ("--merge", "--out", "merged")):
+        out, notices = home.run("export", RUN, *options)
+        assert "checked it" in out, notices
     assert (home.folder / "adapter/adapter_model.safetensors").is_file()
     merged = transformers.AutoModelForCausalLM.from_pretrained(home.folder / "merged")
     base = transformers.AutoModelForCausalLM.from_pretrained(home.folder / "model")

@@ -42,6 +42,11 @@ def test_unsaved_keys():
     assert "model.encoder.embed_positions.weight" in private.unsaved_keys(transformers.MarianMTModel)
 
 
+def test_skipped_keys():
+    assert private.skipped_keys(miniature("llama")) == []
+    assert "^mtp.*" in private.skipped_keys(transformers.Qwen3_5ForCausalLM)
+
+
 def test_derived_generation_settings_are_marked():
     assert miniature("llama").generation_config.to_dict()[private.FROM_MODEL_CONFIG] is True
 

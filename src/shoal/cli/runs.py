@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Iterator
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -142,7 +143,8 @@ def export(
         str | None,
         typer.Option(
             "--dtype",
-            help="float32, bfloat16 or float16, for a whole Hugging Face model (default: as the pretrained one).",
+            help="float32, bfloat16 or float16, for a whole Hugging Face model (default: as the pretrained one, or"
+            " float32 if rounding would undo much of the training).",
             autocompletion=lambda: ["float32", "bfloat16", "float16"],
         ),
     ] = None,
@@ -154,6 +156,9 @@ def export(
     public: Annotated[
         bool, typer.Option("--public", help="With --push: create or accept a public repository (default: private).")
     ] = False,
+    check: Annotated[
+        bool, typer.Option("--check/--no-check", help="Load the export, and compare it with the trained model.")
+    ] = True,
     as_json: AsJson = False,
 ) -> None:
     """Export a run's trained model, averaged over its workers and assembled from all pipeline stages.
@@ -165,8 +170,10 @@ def export(
     of training; for a LoRA run it holds only the peft adapter, unless --merge is given. Loading needs no Shoal.
     """
     from shoal.inference.exporting import export_run
+    from shoal.utils.signals import unwinding_on_signals
+    from shoal.utils.text import to_json
 
-    with waiting("writing the model", silent=as_json):
+    with unwinding_on_signals(), waiting("writing the model", silent=as_json):
         result = export_run(
             run,
             out=out,
@@ -179,13 +186,21 @@ def export(
             force=force,
             push=push,
             public=public,
+            check=check,
         )
-    echo(json.dumps(_export_json(result)) if as_json else "\n".join(_export_lines(result)))
+    echo(to_json(_export_json(result)) if as_json else "\n".join(_export_lines(result)))
 
 
 def _export_json(result: ExportResult) -> dict[str, Any]:
-    fields = {"path": str(result.path), "step": result.step, "peers": result.peers, "parameters": result.parameters}
+    fields: dict[str, Any] = {
+        "path": str(result.path),
+        "step": result.step,
+        "peers": result.peers,
+        "parameters": result.parameters,
+    }
     optional = {"gguf": result.gguf, "modelfile": result.modelfile}
+    if result.check is not None:
+        fields["check"] = {"passed": result.check.passed, **asdict(result.check)}
     if result.url is not None:
         fields |= {"url": result.url, "private": result.is_private}
     return fields | {name: str(value) for name, value in optional.items() if value is not None}
@@ -199,6 +214,12 @@ def _export_lines(result: ExportResult) -> Iterator[str]:
     if len(result.peers) > 1:
         origin = f"{'from' if result.is_assembled else 'the mean of'} {len(result.peers)} workers"
     yield f"wrote {result.path}: {content} after {plural(result.step, 'step')}, {origin}"
+    if (check := result.check) is not None and check.passed:
+        if check.obstacle:
+            yield f"checked its tensors and settings, but not its loss: {check.obstacle}"
+        else:
+            losses = f"{check.exported_loss:.4f}, and the trained model's {check.trained_loss:.4f}"
+            yield f"checked it on {plural(check.samples, 'sample')}: its loss is {losses}"
     if result.gguf is not None:
         yield f"  {command_line(['llama-cli', '-m', str(result.gguf)])}"
         yield f"  {command_line(['ollama', 'create', 'NAME', '-f', str(result.modelfile)])}"

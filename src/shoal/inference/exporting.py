@@ -11,9 +11,11 @@ import torch
 
 from shoal.core.tasks import load_task
 from shoal.errors import UserError
+from shoal.inference.export_check import Checker
 from shoal.job import Job
 from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.export import export, export_files, publishing
+from shoal.runtime.export import export, export_files, licences, publishing
+from shoal.runtime.export.comparison import Check
 from shoal.runtime.preparation.prepare import read
 from shoal.runtime.preparation.relocation import check_base_model
 from shoal.runtime.processes.logs import objects
@@ -38,6 +40,7 @@ class ExportResult:
         gguf, modelfile: the files for llama.cpp and Ollama, if they were asked for.
         url: of the repository on the Hub, if it was pushed.
         is_private: whether that repository is private; None without one.
+        check: what the check has found; None without one.
     """
 
     folder: Path
@@ -51,6 +54,7 @@ class ExportResult:
     modelfile: Path | None
     url: str | None
     is_private: bool | None
+    check: Check | None
 
 
 def export_run(
@@ -66,6 +70,7 @@ def export_run(
     force: bool = False,
     push: str | None = None,
     public: bool = False,
+    check: bool = True,
 ) -> ExportResult:
     """Write the trained model of `run`, which is a run's folder or that of its job.
 
@@ -77,14 +82,16 @@ def export_run(
             ``shoal pretrain``).
         merge: merge the adapter into the base model (default: only a classifier's).
         gguf: write the whole model, with a GGUF file and an Ollama Modelfile.
-        dtype: a name in `DTYPES`, for a whole Hugging Face model (default: as the pretrained one).
+        dtype: a name in `DTYPES`, for a whole Hugging Face model (default: as the pretrained one, or float32 if
+            rounding would undo much of the training).
         force: overwrite existing files, also a model in the repository.
         push: ``USER/NAME`` of a repository on the Hub, which gets the export too. A new one is private.
         public: create a public repository, or accept that it is public.
+        check: load the export, and compare it with the trained model. A difference is given as a notice.
 
     Raises:
         UserError: there is no such run or checkpoint, the options contradict each other, `out` is taken, or the
-            push is refused. If only the upload fails, the export stays in `out`.
+            push is refused. If only the upload fails, or the check prevents it, the export stays in `out`.
     """
     if public and push is None:
         raise UserError("only used for a repository on the Hub", key="--public", hint="add --push USER/NAME")
@@ -101,9 +108,10 @@ def export_run(
     if merge is None:  # transformers cannot load a classifier's adapter, whose base model has another head
         merge = is_adapted and layout != "plain" and (gguf or load_task(job).classifies)
     target = folder.root / ("gguf" if gguf else "export") if out is None else Path(out)
-    _check_target(target, layout=layout, gguf=gguf, force=force)
+    _check_target(job, target, layout=layout, gguf=gguf, force=force)
     checkpoint = export.chosen(folder.checkpoints, step)
     repository = None if push is None else publishing.open_repository(push, public=public, force=force)
+    held_out_losses = _held_out_losses(folder)
     exported = export.export(
         job,
         checkpoint,
@@ -113,12 +121,16 @@ def export_run(
         merge_adapter=merge,
         dtype=None if dtype is None else DTYPES[dtype],
         gguf=gguf,
-        held_out_losses=_held_out_losses(folder),
+        held_out_losses=held_out_losses,
         contributors=() if job.data.private else _contributors(folder),
+        check=Checker(job, checkpoint, peer, held_out_losses) if check else None,
     )
     if repository is not None:
+        if exported.check is not None and exported.check.fault:
+            hint = f"the export is in {target}; --no-check --force uploads it anyway"
+            raise UserError("it has failed its check, and was not uploaded", key=publishing.KEY, hint=hint)
         message = f"Upload step {exported.step} of {job.name}"
-        publishing.push(repository, target, exported.files, card=exported.card.text(), message=message)
+        publishing.push(repository, target, exported.files, card=exported.card.text(push), message=message)
     return ExportResult(
         folder=target,
         path=exported.path,
@@ -131,6 +143,7 @@ def export_run(
         modelfile=target / export_files.MODELFILE if gguf else None,
         url=None if repository is None else repository.url,
         is_private=None if repository is None else repository.is_private,
+        check=exported.check,
     )
 
 
@@ -151,10 +164,12 @@ def _default_layout(job: Job) -> str:
     )
 
 
-def _check_target(target: Path, *, layout: str, gguf: bool, force: bool) -> None:
+def _check_target(job: Job, target: Path, *, layout: str, gguf: bool, force: bool) -> None:
     if target.exists() and not target.is_dir():
         raise UserError("is a file", key="--out", value=str(target), hint="name a folder")
-    if not force and (existing := export_files.first_in_the_way(target, layout=layout, gguf=gguf)) is not None:
+    copied = [] if layout == "plain" else [file.name for file in licences.licence_files(job)]
+    existing = export_files.first_in_the_way(target, layout=layout, gguf=gguf, others=copied)
+    if not force and existing is not None:
         problem = "a model exists already" if existing.name in (export.FILE, export.ADAPTER) else "it exists already"
         raise UserError(problem, file=str(existing), hint="write --force, or another --out")
 

@@ -14,6 +14,7 @@ from torch import nn
 
 from shoal.errors import UserError
 from shoal.models import weight_files
+from shoal.models.adapter_spelling import Spelling
 from shoal.utils import hub, placeholders
 from shoal.utils.torch_private import is_fake, own_parameters
 
@@ -27,8 +28,8 @@ _VARIANTS = ("use_dora", "use_qalora", "lora_bias", "alora_invocation_tokens", "
 _CHANGING_THE_BASE = ("pissa", "olora", "corda", "loftq")
 
 
-def settings(folder: Path) -> dict[str, Any]:
-    """The arguments of ``peft.LoraConfig`` for the adapter in `folder`.
+def settings(folder: Path, model: nn.Module) -> dict[str, Any]:
+    """The arguments of ``peft.LoraConfig`` that give `model` the adapter in `folder`.
 
     Raises:
         UserError: it is unreadable, or not plain LoRA on an unchanged base model.
@@ -43,7 +44,8 @@ def settings(folder: Path) -> dict[str, Any]:
     if unusual:
         problem = f"only plain LoRA can be continued, and this adapter has {unusual[0]} = {saved.get(unusual[0])!r}"
         raise _error(folder, problem, "merge it into its base model with peft, and name the result")
-    return {key: saved[key] for key in _READ if saved.get(key) is not None}
+    read = {key: saved[key] for key in _READ if saved.get(key) is not None}
+    return Spelling(model).settings(read, sources(folder))
 
 
 def sources(folder: Path) -> Mapping[str, weight_files.Source]:
@@ -69,7 +71,9 @@ def load_into(model: Any, folder: Path) -> None:
     """
     import peft
 
-    saved, hint = dict(sources(folder)), "name the base model that it was trained on, and its tokenizer"
+    spelling = Spelling(model.get_base_model())
+    saved = {spelling.of(name): source for name, source in sources(folder).items()}
+    hint = "name the base model that it was trained on, and its tokenizer"
     _replace_base_weights(model, saved)
     saves_rows = any("trainable_tokens_delta" in name for name in saved)
     for path, module in model.named_modules():

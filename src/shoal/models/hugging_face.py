@@ -136,6 +136,26 @@ def pretrained(
     return model
 
 
+def reloaded(kind: Any, folder: Path) -> Any:
+    """The model of the transformers class `kind` that is saved in `folder`, with placeholders for its weights.
+
+    Raises:
+        UserError: the tensors in `folder` are not those of its configuration.
+    """
+    with loading_locally():
+        config = kind.config_class.from_pretrained(folder, local_files_only=True)
+        reset_implementations(config)
+        where = {"key": "--out", "value": str(folder)}
+        return _with_placeholders(kind, config, sources_in(folder), as_saved=False, fresh=(), task=None, where=where)
+
+
+@contextmanager
+def loading_locally() -> Iterator[None]:
+    """The context in which transformers loads a model without printing, and without downloading kernels."""
+    with _no_kernel_downloads(_library()), quiet(), without_progress_bars():
+        yield
+
+
 def from_config(kind: Any, config: Any) -> nn.Module:
     """A randomly initialised model of the transformers class `kind`, in float32 and with nothing frozen."""
     model = model_from_config(kind, config)

@@ -90,7 +90,7 @@ def adapt(
     layers = Targets(model, [*spared, *whole] if initial is None else whole)
     settings: dict[str, Any] = {"r": rank, "lora_alpha": alpha}
     if initial is not None:
-        settings = adapter_files.settings(initial)
+        settings = adapter_files.settings(initial, model)
     elif is_legacy:
         settings |= legacy_targets.settings(model, targets, whole)
         spared = [*spared, *([] if routers or targets else legacy_targets.router_paths(model))]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import shutil
 import warnings
 from collections import Counter
@@ -20,12 +21,12 @@ from shoal.models import adapter_files, lora, vocabulary, weight_files
 from shoal.models.deferred import Deferred
 from shoal.models.weight_files import Source
 from shoal.utils import hub, placeholders
-from shoal.utils.transformers_private import unsaved_keys
+from shoal.utils.transformers_private import skipped_keys, unsaved_keys
 
 EMBEDDINGS = ("embed_tokens", "lm_head")
 """An adapter on one of these is saved with their weights, as `peft` does."""
 _FLOATS = (torch.float32, torch.bfloat16, torch.float16)
-_ADDING = ("Linear", "Embedding", "ParamWrapper")
+_ADDING = ("Linear", "Embedding", "Conv1d", "Conv2d", "ParamWrapper")
 """`peft` layers that merge by adding to one weight. Other layers have their own merge rules."""
 
 
@@ -81,12 +82,14 @@ def save_transformers(
     *,
     dtype: torch.dtype | None = None,
     like: Mapping[str, Source] = MappingProxyType({}),
+    unbuilt: Mapping[str, Source] = MappingProxyType({}),
 ) -> None:
     """Like ``save_pretrained``, in a single file with the names and shapes of the original checkpoint.
 
     Args:
         dtype: of floating-point tensors; None keeps theirs.
         like: the original's tensors, whose dtypes take precedence. A new tensor gets the one that most weights have.
+        unbuilt: further tensors, which are copied as they are; see `unbuilt_tensors`.
     """
     from transformers.core_model_loading import revert_weight_conversion
 
@@ -106,6 +109,7 @@ def save_transformers(
     for name, tensor in tensors.items():
         if usual is not None and tensor.is_floating_point():
             tensors[name] = tensor.to(stored[name].dtype if name in stored else usual)
+    tensors = {name: Deferred.of(source) for name, source in unbuilt.items()} | tensors
     weight_files.write(out / hub.WEIGHT_FILES[0], tensors, lambda tensor: tensor.node.read(), metadata)
     for config in (module.config for module in model.modules() if hasattr(module, "can_generate")):
         config.dtype = usual or model.dtype
@@ -113,6 +117,16 @@ def save_transformers(
     model.config.save_pretrained(out)
     if model.can_generate():  # `save_pretrained` would refuse some settings that published models have
         model.generation_config.to_json_file(out / "generation_config.json")
+
+
+def unbuilt_tensors(model: Any, sources: Mapping[str, Source]) -> dict[str, Source]:
+    """Those of a checkpoint's tensors whose modules transformers does not build, such as the layers that other programs
+    use to predict several tokens. Outdated buffers and copies of tied weights belong to modules that it does build."""
+    patterns = [re.compile(pattern) for pattern in skipped_keys(model)]
+    prefix = f"{model.base_model_prefix}."
+    built = {path.removeprefix(prefix) for path, _ in model.named_modules(remove_duplicate=False)}
+    skipped = [name for name in sources if any(pattern.search(name) for pattern in patterns)]
+    return {name: sources[name] for name in skipped if name.rpartition(".")[0].removeprefix(prefix) not in built}
 
 
 def _keeping_last() -> Callable[[Tensor], Tensor]:

@@ -66,13 +66,19 @@ def trainable_rows(model: Any, ids: Sequence[int]) -> list[int] | dict[str, list
 
 def prepare_rows(model: nn.Module) -> None:
     """After `peft` has made rows trainable: read their initial values lazily, and use them without copying tables."""
+    avoid_copies(model)
     for layer in _row_layers(model):
-        swap(layer, _Rows)
         for name, ids in () if layer.tied_adapter else layer.token_indices.items():
             table = layer.base_layer.weight
             rows = _derived(table, (len(ids), table.shape[1]), lambda values, ids=ids: values[ids])
             layer.trainable_tokens_delta[name] = rows.requires_grad_()
             own_buffers(layer.trainable_tokens_original).clear()  # only for undoing a merge
+
+
+def avoid_copies(model: nn.Module) -> None:
+    """Apply the trainable rows of `model` to the outputs of their tables, which may then be stored in any form."""
+    for layer in _row_layers(model):
+        swap(layer, _Rows)
 
 
 def merge_rows(model: nn.Module) -> None:

@@ -181,8 +181,13 @@ def recording() -> Iterator[Reads]:
 
 def extents_of(parameter: Tensor) -> list[partial.Extent]:
     """The byte ranges that a placeholder of a pretrained model reads; empty for any other tensor."""
-    groups = (source.parts if isinstance(source, Computed) else (source,) for source in placeholders.sources(parameter))
-    return [part.extent for group in groups for part in group if isinstance(part, Stored)]
+    return [extent for source in placeholders.sources(parameter) for extent in extents_in(source)]
+
+
+def extents_in(source: object) -> list[partial.Extent]:
+    """The byte ranges that `source` reads."""
+    parts = source.parts if isinstance(source, Computed) else (source,)
+    return [part.extent for part in parts if isinstance(part, Stored)]
 
 
 def index(file: Path) -> Any:

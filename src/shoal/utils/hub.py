@@ -1,6 +1,6 @@
 """Models and tokenizers on the Hugging Face Hub, through `huggingface_hub` with its cache, token and offline mode.
 
-Only data files are downloaded: the configuration, the tokenizer and one set of weights.
+Only data files are downloaded: the configuration, the tokenizer, the licence with the card, and one set of weights.
 """
 
 from __future__ import annotations
@@ -32,7 +32,14 @@ from shoal.utils.waiting import visible
 
 EMBEDDING_FILES = ("sentence_bert_config.json", "config_sentence_transformers.json")
 """They mark a model of the `sentence-transformers` library."""
-CONFIG_FILES = ("generation_config.json", "preprocessor_config.json", "config.json")
+PROCESSOR_FILES = ("preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json")
+CONFIG_FILES = ("generation_config.json", *PROCESSOR_FILES, "config.json")
+CARD = "README.md"
+LICENCE_FILES = tuple(
+    f"{stem}{suffix}"
+    for stem in ("LICENSE", "LICENCE", "License", "LICENSE-MODEL", "MODEL_LICENSE", "NOTICE", "Notice", "USE_POLICY")
+    for suffix in ("", ".txt", ".md")
+)
 PROCESSOR_TEMPLATE = "chat_template.json"
 """Some multimodal models have their chat template only in this file."""
 TOKENIZER_FILES = (
@@ -218,7 +225,9 @@ class _Repository:
         there = {file.rfilename for file in info.siblings or ()}
         if (marker := next((file for file in _markers(want) if file in there), None)) is None:
             raise self._lacks("tokenizer" if want == "tokenizer" else _markers(want)[0], there)
-        names = TOKENIZER_FILES if want == "tokenizer" else (*TOKENIZER_FILES, *CONFIG_FILES, *EMBEDDING_FILES)
+        names = TOKENIZER_FILES
+        if want != "tokenizer":
+            names = (*TOKENIZER_FILES, *CONFIG_FILES, *EMBEDDING_FILES, *LICENCE_FILES, CARD)
         if want == "adapter":
             names = (*TOKENIZER_FILES, *[name for name in ADAPTER_WEIGHTS if name in there][:1])
         self._get([name for name in names if name in there and name != marker], info.sha)

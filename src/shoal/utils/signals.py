@@ -66,6 +66,18 @@ class StopSignals(ExitStack):
 
 
 @contextmanager
+def unwinding_on_signals() -> Iterator[None]:
+    """Let every request to stop act like Ctrl-C, so that the enclosed code cleans up. Exits with its usual status."""
+    with StopSignals(patience=0) as signals:
+        try:
+            yield
+        except KeyboardInterrupt:
+            if signals.first in (None, signal.SIGINT):
+                raise
+            raise SystemExit(128 + signals.received[0]) from None
+
+
+@contextmanager
 def exit_on_second_interrupt() -> Iterator[None]:
     """End the process `FORCED_EXIT_S` after a second Ctrl-C. Its workers end with it.
 

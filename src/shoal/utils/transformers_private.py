@@ -54,6 +54,11 @@ def unsaved_keys(model: Any) -> list[str]:
     return [*(model._keys_to_ignore_on_save or ())]
 
 
+def skipped_keys(model: Any) -> list[str]:
+    """Regular expressions for the tensors of a checkpoint that ``from_pretrained`` may skip without a word."""
+    return sorted(model._keys_to_ignore_on_load_unexpected or ())
+
+
 def output_folder(trainer: Any) -> str:
     """Where a Trainer writes its checkpoints."""
     return trainer._get_output_dir(trial=None)

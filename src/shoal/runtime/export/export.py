@@ -9,14 +9,13 @@ One tensor is in memory at a time, and an adapter is written without reading the
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
 import torch
-from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from shoal.core import loading
@@ -33,18 +32,21 @@ from shoal.job import Job, published
 from shoal.mixing import traits_of
 from shoal.mixing._shared import is_personal
 from shoal.mixing.federated import GLOBAL, Options
-from shoal.models import hugging_face, local, partial, saving, weight_files
-from shoal.runtime.export import export_files
+from shoal.models import local, partial, saving, weight_files
+from shoal.runtime.export import export_files, writing
+from shoal.runtime.export.comparison import Check
+from shoal.runtime.export.licences import licence_fields
 from shoal.runtime.export.model_card import ModelCard
+from shoal.runtime.export.staging import Stage, staging
+from shoal.runtime.export.writing import Draft
 from shoal.runtime.loop.resume_checks import refuse_other_base
-from shoal.utils import hub, placeholders
-from shoal.utils.files import write_whole
+from shoal.utils import placeholders
 
-FILE = "model.safetensors"
+FILE = export_files.FILE
 ADAPTER = "adapter_model.safetensors"
 LAYOUTS = ("plain", "huggingface")
-COMPILED = "_orig_mod."
-"""The prefix that ``torch.compile`` adds to parameter names, which other programs do not expect."""
+
+Checking = Callable[[Draft], Check | None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,6 +56,7 @@ class Exported:
     Args:
         peers: the workers whose state it contains.
         files: the names of its files, without that of the `card`, which the plain layout does not write.
+        check: None if it was not checked.
     """
 
     path: Path
@@ -62,6 +65,7 @@ class Exported:
     parameters: int
     files: Sequence[str]
     card: ModelCard
+    check: Check | None
 
 
 def newest(folder: Path, step: int | None) -> Found:
@@ -145,17 +149,20 @@ def export(
     gguf: bool = False,
     held_out_losses: Mapping[int, float] = MappingProxyType({}),
     contributors: Sequence[tuple[str, float | None]] = (),
+    check: Checking | None = None,
 ) -> Exported:
-    """Write the trained model atomically to the folder `out`.
+    """Write the trained model to the folder `out`, which a failure leaves as it was.
 
     Args:
         peer: the worker whose parameters are exported; None: the mean over all.
         layout: ``"plain"``: a safetensors file with every name of ``model.state_dict()``, including tied ones.
             ``"huggingface"``: a folder for ``from_pretrained``; for an adapted model, the adapter in `peft` format.
         merge_adapter: merge the adapter into the base weights, and write the model without it.
-        dtype: of a whole model in the huggingface layout; None: that of the pretrained model's files.
+        dtype: of a whole model in the huggingface layout; None: that of the pretrained model's files, or float32 if
+            `check` finds that necessary.
         gguf: add a GGUF file and an Ollama Modelfile to such a model.
         held_out_losses, contributors: as in `ModelCard`.
+        check: examines the export before it replaces anything. What it finds is given as a notice.
 
     Raises:
         UserError: the workers do not hold one model, the checkpoint is damaged or of another model, or the model has
@@ -179,72 +186,94 @@ def export(
     elif embeddings:
         download(job, nn.ModuleList(_embeddings(model)))
     model = local.detach(saving.merged(model) if merge_adapter else model)
-    out.mkdir(parents=True, exist_ok=True)
-    metadata = {"step": str(saved.step), "job": job.name, "peers": " ".join(peers)}
-    path = out
     export_files.restore_settings(job, model)
-    if layout == "plain":
-        path = _plain(model, out, metadata)
-    elif adapter_only:
-        saving.save_adapter(model, out, embeddings=embeddings, base=_origin(job))
-        export_files.write_labels(loaded.corpus, model, out)
-        _remove_whole_export(job, out)
-    else:
-        if _holds_an_export(out):
-            _remove(out, export_files.GGUF, export_files.MODELFILE)
-        _hugging_face(job, model, out, metadata, dtype)
-    system = system_prompt_of(loaded.corpus) or job.data.system
+    metadata = {"step": str(saved.step), "job": job.name, "peers": " ".join(peers)}
     card = ModelCard(
         task=loaded.task,
         step=saved.step,
         base=_origin(job),
+        licence=licence_fields(job),
         is_adapter=adapter_only,
         is_plain=layout == "plain",
         datasets=() if job.data.private else origins_of(job.data.files),
         validation=() if job.data.private else origins_of(job.data.validation or ()),
         labels=getattr(loaded.corpus, "labels", None) or (),
-        system=system,
+        system=system_prompt_of(loaded.corpus) or job.data.system,
         held_out_losses=held_out_losses,
         contributors=contributors,
     )
-    if layout == "huggingface":
-        export_files.write_files(job, loaded.corpus, model, out)
-        write_whole(out / export_files.CARD, card.text())
-    if gguf:
-        export_files.write_gguf(job, out, system)
+    with staging(out) as stage:
+
+        def write(dtype: torch.dtype | None) -> Draft:
+            stage.clear()
+            empty = Draft(job=job, model=model, folder=stage.folder, card=card)
+            if layout == "plain":
+                return writing.write_plain(empty, metadata)
+            if adapter_only:
+                return writing.write_adapter(empty, loaded.corpus, embeddings=embeddings)
+            return writing.write_whole_model(empty, loaded.corpus, metadata, dtype)
+
+        draft, found = _checked(write, dtype, check)
+        files = _commit(stage, draft, gguf=gguf)
     return Exported(
-        path=path,
+        path=out / FILE if layout == "plain" else out,
         step=saved.step,
         peers=peers,
         parameters=sum(parameter.numel() for parameter in model.parameters()),
-        files=[FILE] if layout == "plain" else export_files.written_in(out, is_adapter=adapter_only, gguf=gguf),
-        card=card,
+        files=[name for name in files if name != export_files.CARD],
+        card=draft.card,
+        check=found,
     )
 
 
-def _remove_whole_export(job: Job, out: Path) -> None:
-    """Delete a whole model that an earlier export wrote to `out`, unless it is the job's base model.
+def _checked(
+    write: Callable[[torch.dtype | None], Draft], dtype: torch.dtype | None, check: Checking | None
+) -> tuple[Draft, Check | None]:
+    """Write and check an export. If rounding undoes the training and no `dtype` was asked for, write it in float32."""
+    draft = write(dtype)
+    if check is None or (found := check(draft)) is None:
+        return draft, None
+    if found.rounding:
+        name = str(draft.dtype).removeprefix("torch.")
+        problem = f"rounding to {name} undoes much of the training: {found.rounding}"
+        if dtype is None:
+            with warnings.catch_warnings(action="ignore", category=Notice):  # they have been shown
+                draft = write(torch.float32)
+            found = check(draft)
+            remedy = f"the export is therefore in float32, and twice as large; --dtype {name} rounds it anyway"
+        else:
+            remedy = "--dtype float32 keeps it"
+        if found is None or not found.fault:
+            warnings.warn(f"{problem}; {remedy}", Notice, stacklevel=2)
+    if found is not None and found.fault:
+        warnings.warn(f"the export is not the trained model: {found.fault}; {_other_way(draft)}", Notice, stacklevel=2)
+    return draft, found
 
-    transformers would take it for the base of the adapter beside it, and so apply the update twice.
+
+def _other_way(draft: Draft) -> str:
+    if draft.card.is_adapter:
+        return "try --merge"
+    return "try the adapter, with --no-merge" if draft.job.model.adapt.name != "none" else "try --layout plain"
+
+
+def _commit(stage: Stage, draft: Draft, *, gguf: bool) -> list[str]:
+    """Put the export in its place, and return its files.
+
+    Raises:
+        UserError: it cannot be converted to GGUF. It is then written without, for llama.cpp's own converter.
     """
-    if job.model.pretrained is not None and published.model_folder(job).resolve() == out.resolve():
-        return
-    if _holds_an_export(out):
-        _remove(out, FILE, export_files.CONFIG, export_files.GGUF, export_files.MODELFILE)
-
-
-def _holds_an_export(folder: Path) -> bool:
-    """Whether `folder` has a whole model that Shoal exported."""
-    try:
-        with safe_open(folder / FILE, "pt") as file:
-            return "peers" in (file.metadata() or {})
-    except (OSError, SafetensorError):
-        return False
-
-
-def _remove(folder: Path, *names: str) -> None:
-    for name in names:
-        (folder / name).unlink(missing_ok=True)
+    refusal = None
+    if gguf:
+        try:
+            export_files.write_gguf(draft.job, stage.folder, draft.card.system, destination=stage.out)
+        except UserError as error:
+            refusal = error
+    files = stage.files()
+    obsolete = [] if draft.card.is_plain else export_files.obsolete_in(stage.out, draft.job, files)
+    stage.commit([*obsolete, export_files.GGUF, export_files.MODELFILE] if gguf else obsolete)
+    if refusal is not None:
+        raise refusal
+    return files
 
 
 def download(job: Job, model: nn.Module) -> None:
@@ -329,31 +358,3 @@ def _buffers(model: nn.Module) -> dict[str, Tensor]:
 
 def _alike(a: Tensor, b: Tensor) -> bool:
     return (a.shape, a.dtype) == (b.shape, b.dtype)
-
-
-def _plain(model: nn.Module, out: Path, metadata: Mapping[str, str]) -> Path:
-    tensors = {name.replace(COMPILED, ""): tensor for name, tensor in model.state_dict(keep_vars=True).items()}
-    weight_files.write(out / FILE, tensors, placeholders.values, metadata)
-    return out / FILE
-
-
-def _hugging_face(
-    job: Job, model: nn.Module, out: Path, metadata: Mapping[str, str], dtype: torch.dtype | None
-) -> None:
-    """The folder that ``from_pretrained`` reads."""
-    inner: Any = next((m for m in model.modules() if hasattr(m, "save_pretrained")), None)
-    if inner is None:
-        problem = f"{type(model).__name__} is not a Hugging Face model: it has no save_pretrained"
-        raise UserError(problem, key="--layout", value="huggingface", hint="write --layout plain")
-    if inner.save_pretrained.__module__ == "transformers.modeling_utils":
-        exact = job.run.precision == "float64" or job.model.kernels == "legacy"  # earlier versions wrote float32
-        as_published = dtype is None and job.model.pretrained is not None and not exact
-        sources = hugging_face.sources_in(published.model_folder(job)) if as_published else {}
-        saving.save_transformers(inner, out, metadata, dtype=dtype, like=sources)
-        export_files.keep_spelling(job, out)
-    else:
-        placeholders.materialize(inner)
-        with hugging_face.without_progress_bars():
-            inner.to(dtype=dtype).save_pretrained(out, safe_serialization=True)
-    for name in (ADAPTER, hub.ADAPTER_CONFIG):  # of an export that is overwritten: transformers would apply it again
-        (out / name).unlink(missing_ok=True)

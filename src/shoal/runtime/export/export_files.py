@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from collections.abc import Callable
-from contextlib import suppress
-from copy import deepcopy
+from collections.abc import Callable, Collection, Sequence
 from functools import partial, reduce
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from safetensors import SafetensorError, safe_open
 from torch import nn
 
 from shoal.core import prompts
@@ -29,6 +28,7 @@ from shoal.utils.installation import install_command
 from shoal.utils.system import command_line
 from shoal.utils.transformers_private import FROM_MODEL_CONFIG
 
+FILE = "model.safetensors"
 CONFIG = "config.json"
 TEMPLATE = "chat_template.jinja"
 TOOL_TEMPLATE = "additional_chat_templates/tool_use.jinja"
@@ -36,9 +36,9 @@ TOKENIZER = "tokenizer_config.json"
 GENERATION = "generation_config.json"
 GGUF = "model.gguf"
 MODELFILE = "Modelfile"
-CARD = "README.md"
+CARD = hub.CARD
 LABELS = "classifier_config.json"
-_PROCESSORS = ("preprocessor_config.json", "processor_config.json")
+PROCESSORS = hub.PROCESSOR_FILES
 
 
 def names_of(*, layout: str, gguf: bool) -> list[str]:
@@ -46,27 +46,41 @@ def names_of(*, layout: str, gguf: bool) -> list[str]:
     names = [*hub.WEIGHT_FILES, *hub.ADAPTER_WEIGHTS, *(f"{name}.index.json" for name in hub.WEIGHT_FILES)]
     if layout == "huggingface":
         names += [CONFIG, GENERATION, LABELS, CARD, TOOL_TEMPLATE, hub.ADAPTER_CONFIG]
-        names += [*hub.TOKENIZER_FILES, *_PROCESSORS]
+        names += [*hub.TOKENIZER_FILES, *PROCESSORS]
     if gguf:
         names += [GGUF, MODELFILE]
     return names
 
 
-def first_in_the_way(out: Path, *, layout: str, gguf: bool) -> Path | None:
-    """The first of `names_of` that the folder `out` has."""
-    return next((out / name for name in names_of(layout=layout, gguf=gguf) if os.path.lexists(out / name)), None)
+def first_in_the_way(out: Path, *, layout: str, gguf: bool, others: Sequence[str] = ()) -> Path | None:
+    """The first of `names_of` and of the `others` that the folder `out` has."""
+    names = [*names_of(layout=layout, gguf=gguf), *others]
+    return next((out / name for name in names if os.path.lexists(out / name)), None)
 
 
-def written_in(out: Path, *, is_adapter: bool, gguf: bool) -> list[str]:
-    """The files of an export in the huggingface layout. The folder `out` may have others, such as the user's data."""
-    names = [GENERATION, TOOL_TEMPLATE, *hub.TOKENIZER_FILES, *_PROCESSORS]
-    if is_adapter:
-        names += [hub.ADAPTER_CONFIG, hub.ADAPTER_WEIGHTS[0], LABELS]
-    else:
-        names += [CONFIG, f"{hub.WEIGHT_FILES[0]}.index.json", *(file.name for file in hub.weight_files(out))]
-    if gguf:
-        names += [GGUF, MODELFILE]
-    return [name for name in names if (out / name).is_file()]
+def obsolete_in(out: Path, job: Job, written: Collection[str]) -> list[str]:
+    """The files that the folder `out` must lose, since programs would take them for parts of the `written` export.
+
+    transformers applies an adapter that lies beside a whole model. The job's own model and tokenizer keep their files.
+    """
+    is_base = job.model.pretrained is not None and published.model_folder(job).resolve() == out.resolve()
+    names = list[str]()
+    if hub.ADAPTER_CONFIG not in written:
+        names += [hub.ADAPTER_WEIGHTS[0], hub.ADAPTER_CONFIG, LABELS]
+    if _holds_an_export(out) and not (is_base and hub.ADAPTER_CONFIG in written):
+        names += [FILE, CONFIG, GGUF, MODELFILE]
+    if TOKENIZER in written and not is_base and (job.base / job.data.tokenizer).resolve() != out.resolve():
+        names += [*hub.TOKENIZER_FILES, TOOL_TEMPLATE]
+    return [name for name in names if name not in written]
+
+
+def _holds_an_export(folder: Path) -> bool:
+    """Whether `folder` has a whole model that Shoal exported."""
+    try:
+        with safe_open(folder / FILE, "pt") as file:
+            return "peers" in (file.metadata() or {})
+    except (OSError, SafetensorError):
+        return False
 
 
 def restore_settings(job: Job, model: nn.Module) -> None:
@@ -83,33 +97,6 @@ def restore_settings(job: Job, model: nn.Module) -> None:
         settings.use_cache = prompts.generation_settings(job).get("use_cache", usual)
 
 
-def keep_spelling(job: Job, out: Path) -> None:
-    """Rewrite ``config.json`` as the pretrained model's file with the changed keys, if that means the same.
-
-    Programs built on transformers 4 would silently ignore the newer names of keys, such as that of ``rope_theta``.
-    """
-    if job.model.pretrained is None:
-        return
-    from transformers import AutoConfig
-
-    folder = published.model_folder(job)
-    exported = AutoConfig.from_pretrained(out)
-
-    def meaning(settings: dict[str, Any]) -> dict[str, Any]:
-        return json.loads(type(exported).from_dict(deepcopy(settings)).to_json_string(use_diff=False))
-
-    original = _read(folder / CONFIG)
-    original.pop("quantization_config", None)
-    wanted = meaning(_read(out / CONFIG))
-    with suppress(ValueError, TypeError):  # the file is of another class, or contradicts the changes
-        before = meaning(original)
-        changed = original | {key: value for key, value in wanted.items() if before.get(key) != value}
-        if "torch_dtype" in original:
-            changed["torch_dtype"] = wanted["dtype"]
-        if meaning(changed) == wanted:
-            _edit(out / CONFIG, lambda _: changed)
-
-
 def _transformers_model(model: nn.Module) -> Any:
     return next((module for module in model.modules() if hasattr(module, "can_generate")), None)
 
@@ -118,7 +105,7 @@ def write_files(job: Job, corpus: Corpus, model: nn.Module, out: Path) -> None:
     """Add them to the folder `out`."""
     base = None if job.model.pretrained is None else published.model_folder(job)
     if base is not None:
-        _copy(base, _PROCESSORS, out)
+        _copy(base, PROCESSORS, out)
     if job.data.source not in published.TEXT_SOURCES:
         if base is not None and has_tokenizer(base):
             _copy(base, hub.TOKENIZER_FILES, out)
@@ -127,7 +114,7 @@ def write_files(job: Job, corpus: Corpus, model: nn.Module, out: Path) -> None:
     _write_tokenizer(job, prompting, out)
     if (pad := getattr(corpus, "pad", None)) is not None:  # a decoder classifies the last token before it
         token = prompting.tokenizer.decode([pad])
-        _edit(out / TOKENIZER, lambda saved: saved | {"pad_token": saved.get("pad_token") or token})
+        edit_json(out / TOKENIZER, lambda saved: saved | {"pad_token": saved.get("pad_token") or token})
     inner = _transformers_model(model)
     if inner is not None and inner.can_generate() and prompting.ends:
         settings = prompts.generation_settings(job) or inner.generation_config.to_diff_dict()
@@ -136,14 +123,14 @@ def write_files(job: Job, corpus: Corpus, model: nn.Module, out: Path) -> None:
         settings["eos_token_id"] = ends
         if job.model.is_pretraining and (out / CONFIG).is_file():
             settings |= _describe_new_model(prompting, out)
-        _edit(out / GENERATION, lambda _: settings)
+        edit_json(out / GENERATION, lambda _: settings)
 
 
 def _describe_new_model(prompting: Prompting, out: Path) -> dict[str, Any]:
     """Give a model that was trained from scratch its special tokens and context, and return settings to generate."""
     tokens = {"bos_token_id": next(iter(prompting.tokenizer.begin), None), "eos_token_id": prompting.ends[0]}
-    _edit(out / CONFIG, lambda saved: saved | tokens | {FROM_SCRATCH: True})
-    _edit(out / TOKENIZER, lambda saved: saved | {"model_max_length": prompting.context})
+    edit_json(out / CONFIG, lambda saved: saved | tokens | {FROM_SCRATCH: True})
+    edit_json(out / TOKENIZER, lambda saved: saved | {"model_max_length": prompting.context})
     return {"bos_token_id": tokens["bos_token_id"], "pad_token_id": prompting.ends[0]}
 
 
@@ -159,11 +146,12 @@ def check_gguf() -> None:
         raise UserError("it needs the gguf library", key="--gguf", hint=install_command("hf"))
 
 
-def write_gguf(job: Job, out: Path, system: str | None = None) -> None:
+def write_gguf(job: Job, out: Path, system: str | None, *, destination: Path) -> None:
     """Add `GGUF` and `MODELFILE` to the whole model that is in the folder `out`.
 
     Args:
         system: the default system prompt.
+        destination: where the model will be.
 
     Raises:
         UserError: it cannot be converted; gives the command of llama.cpp's converter.
@@ -174,18 +162,16 @@ def write_gguf(job: Job, out: Path, system: str | None = None) -> None:
     from shoal.models.gguf.modelfile import modelfile
     from shoal.models.gguf.vocabulary import Unsupported
 
-    settings = _read(out / GENERATION)
+    settings = read_json(out / GENERATION)
     ends = settings.get("eos_token_id", [])
     ends = ends if isinstance(ends, list) else [ends]
-    for name in (GGUF, MODELFILE):  # they are of another model
-        (out / name).unlink(missing_ok=True)
     try:
         if not has_tokenizer(out):
             raise Unsupported("a model without a tokenizer")
         tokenizer = AutoTokenizer.from_pretrained(out, local_files_only=True, trust_remote_code=False)
         convert(out, out / GGUF, tokenizer, ends=ends, name=job.name)
     except Unsupported as error:
-        command = command_line(["python", "convert_hf_to_gguf.py", str(out.resolve())])
+        command = command_line(["python", "convert_hf_to_gguf.py", str(destination.resolve())])
         hint = f"the Hugging Face model is written; for llama.cpp's own converter, run in its source folder: {command}"
         raise UserError(f"Shoal cannot convert {error}", key="--gguf", hint=hint) from None
     write_whole(out / MODELFILE, modelfile(GGUF, tokenizer, ends, settings, system))
@@ -194,12 +180,10 @@ def write_gguf(job: Job, out: Path, system: str | None = None) -> None:
 def _write_tokenizer(job: Job, prompting: Prompting, out: Path) -> None:
     named = job.base / published.tokenizer(job)
     template = prompting.template
-    if named.resolve() != out.resolve():
-        (out / TEMPLATE).unlink(missing_ok=True)
     if job.data.tokenizer == "bytes":
         save_bytes(out)
     elif named.is_dir() and ((named / TOKENIZER).is_file() or not (named / "tokenizer.json").is_file()):
-        _copy(named, hub.TOKENIZER_FILES, out)
+        _copy(named, (*hub.TOKENIZER_FILES, TOOL_TEMPLATE), out)
     else:  # a bare tokenizer.json, which does not name its special tokens
         prompting.tokenizer.transformers.save_pretrained(out)  # type: ignore[attr-defined]
     if template is None:
@@ -210,28 +194,29 @@ def _write_tokenizer(job: Job, prompting: Prompting, out: Path) -> None:
     is_own = template.source in prompting.tokenizer.templates.values()
     if is_own and source == template.source and not (out / hub.PROCESSOR_TEMPLATE).is_file():
         return
-    if named.resolve() != out.resolve():
-        (out / hub.PROCESSOR_TEMPLATE).unlink(missing_ok=True)  # processors would prefer it, and tokenizers ignore it
+    (out / hub.PROCESSOR_TEMPLATE).unlink(missing_ok=True)  # processors would prefer it, and tokenizers ignore it
     write_whole(out / TEMPLATE, source)
-    _edit(out / TOKENIZER, lambda saved: {key: value for key, value in saved.items() if key != "chat_template"})
+    edit_json(out / TOKENIZER, lambda saved: {key: value for key, value in saved.items() if key != "chat_template"})
+    (out / TOOL_TEMPLATE).unlink(missing_ok=True)
     if is_own and (for_tools := prompting.tokenizer.templates.get("tool_use")):
         (out / TOOL_TEMPLATE).parent.mkdir(exist_ok=True)
         write_whole(out / TOOL_TEMPLATE, exported(for_tools))
 
 
 def _copy(folder: Path, names: tuple[str, ...], out: Path) -> None:
-    if folder.resolve() == out.resolve():
-        return
     for name in names:
         if (folder / name).is_file():
+            (out / name).parent.mkdir(exist_ok=True)
             shutil.copyfile(folder / name, out / name)
 
 
-def _read(file: Path) -> dict[str, Any]:
+def read_json(file: Path) -> dict[str, Any]:
+    """Empty if there is no such file."""
     return json.loads(file.read_bytes()) if file.is_file() else {}
 
 
-def _edit(file: Path, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
-    saved = _read(file)
+def edit_json(file: Path, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+    """Write what `change` returns for the content of `file`, if that differs."""
+    saved = read_json(file)
     if (changed := change(saved)) != saved:
         write_whole(file, json.dumps(changed, indent=2) + "\n")

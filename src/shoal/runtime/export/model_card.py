@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from shoal.data.hub_datasets.names import PinnedDataset
 from shoal.models import heads
+from shoal.runtime.export.loading_code import LoadingCode
 from shoal.tasks import Task
 from shoal.utils.text import plural
 
@@ -28,17 +29,20 @@ class ModelCard:
 
     Args:
         base: the name and commit of the pretrained model, if it is on the Hub.
+        licence: the fields of its card that name its licence.
         is_adapter: the export holds only an adapter.
         is_plain: it is a file with the model's ``state_dict``.
         datasets, validation: those on the Hub among the data that it was trained and evaluated on.
         system: the system prompt of training.
         held_out_losses: by step.
         contributors: the members that have given a name, each with its share of the work if that is known.
+        code: loads the export; None if that takes the job's own code.
     """
 
     task: Task
     step: int
     base: tuple[str, str | None] | None
+    licence: Mapping[str, object]
     is_adapter: bool
     is_plain: bool
     datasets: Sequence[PinnedDataset]
@@ -47,9 +51,14 @@ class ModelCard:
     system: str | None
     held_out_losses: Mapping[int, float]
     contributors: Sequence[tuple[str, float | None]] = ()
+    code: LoadingCode | None = None
 
-    def text(self) -> str:
-        sections = [self._metadata(), f"# {self.task.job.name}", self._introduction(), "## Training", self._training()]
+    def text(self, repository: str | None = None) -> str:
+        """The card in the export's folder, or in a `repository` on the Hub."""
+        sections = [self._metadata(), f"# {self.task.job.name}", self._introduction()]
+        if self.code is not None:
+            sections.append(f"```python\n{self.code.text(repository)}\n```")
+        sections += ["## Training", self._training()]
         if self.contributors:
             sections += ["## Contributors", "These members trained the model together:", self._contributors()]
         if self.labels:
@@ -66,6 +75,7 @@ class ModelCard:
             fields["library_name"] = "peft" if self.is_adapter else "transformers"
         if self.base is not None:
             fields["base_model"] = self.base[0]
+        fields |= self.licence
         if self.datasets:
             fields["datasets"] = list(dict.fromkeys(dataset.repository for dataset in self.datasets))
         if (pipeline := self._pipeline()) is not None:
@@ -91,10 +101,11 @@ class ModelCard:
         if self.base is not None:
             name, commit = self.base
             base = f"`{name}`" if commit is None else f"`{name}` at `{commit}`"
+        terms = "The licence of that model applies."
         if self.is_adapter:
-            return f"This is a LoRA adapter for {base}, trained with Shoal. Load it with `peft`."
+            return f"This is a LoRA adapter for {base}, trained with Shoal. {terms} Load it with `peft`."
         loader = "safetensors.torch.load_file" if self.is_plain else "transformers"
-        return f"This is a version of {base} that was fine-tuned with Shoal. Load it with `{loader}`."
+        return f"This is a version of {base} that was fine-tuned with Shoal. {terms} Load it with `{loader}`."
 
     def _training(self) -> str:
         job = self.task.job

@@ -42,7 +42,7 @@ def weights_of(job: Job, aside: Path) -> dict[str, Path]:
     single = hub.WEIGHT_FILES[0]
     if not (sources := hugging_face.sources_in(folder)):
         raise hugging_face.no_weights(folder)
-    names = [*hub.CONFIG_FILES]
+    names = [*hub.CONFIG_FILES, *hub.LICENCE_FILES]
     if job.model.factory == CLIP:  # it encodes its prompts
         names += hub.TOKENIZER_FILES
     settings = _existing(PRETRAINED, folder, names)
@@ -108,10 +108,10 @@ def name_of(label: str) -> str:
     """The file's name in its folder.
 
     Raises:
-        ValueError: it is not the name of a weight, configuration or tokenizer file.
+        ValueError: it is not the name of a weight, configuration, tokenizer or licence file.
     """
     name = label.partition("/")[2]
-    if not _NAME.fullmatch(name):
+    if not _NAME.fullmatch(name) and name not in hub.LICENCE_FILES:
         raise ValueError(f"a file called {name!r}")
     return name
 
