@@ -5,9 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import torch
 
 import miniature
 from shoal import cluster as clusters
+from shoal import compress
 from shoal.analysis.report.planning import plan_lines
 from shoal.core import link_codecs
 from shoal.core.plan import Plan
@@ -58,13 +60,28 @@ def test_the_default_follows_transfer_and_compute_time(
 @pytest.mark.parametrize(
     ("speed", "forward", "backward"),
     [
-        ("1 GFLOP/s", "standardised/4", "standardised/3"),
-        ("80 MFLOP/s", "standardised/6", "standardised/4"),
+        ("1 GFLOP/s", "standardised/4", "rotated/4"),
+        ("80 MFLOP/s", "standardised/6", "rotated/4"),
         ("30 MFLOP/s", "rotated/8", "rotated/8"),
     ],
 )
 def test_compact_links_get_fewer_bits_the_slower_they_are(job: Path, speed: str, forward: str, backward: str) -> None:
     assert planned(job, "1 Mbps", "compress.compact=true", speed=speed).codecs == {AHEAD: forward, BACK: backward}
+
+
+def test_a_pool_s_codec_keeps_the_small_gradients_of_some_tokens(job: Path) -> None:
+    gradients = torch.randn(128, 64, generator=torch.Generator().manual_seed(0)) * torch.logspace(0, -4, 128)[:, None]
+    codec = compress.parse(planned(job, "1 Mbps", "compress.compact=true", speed="1 GFLOP/s").codecs[BACK])
+    errors = codec.decode(codec.encode(gradients), gradients) - gradients
+    assert (errors.norm(dim=1) < 0.25 * gradients.norm(dim=1)).all()
+
+
+def test_a_stored_pool_keeps_its_gradients_codec(job: Path) -> None:
+    older = job.with_name("older.toml")
+    older.write_text(dump(open_defaults(load(job))).replace("compact_gradients = false", ""))
+    assert resumed(load(job), load_stored(older), open=True).compress.compact_gradients
+    earlier = ("compress.compact=true", "compress.compact_gradients=true")
+    assert planned(job, "1 Mbps", *earlier, speed="1 GFLOP/s").codecs[BACK] == "standardised/3"
 
 
 def test_pools_are_compact_unless_they_began_without(job: Path) -> None:

@@ -6,6 +6,8 @@ channels' spreads. It takes both from the ordinary tokens of the tensor itself, 
 Groups of 64 values are then rotated as in `rotated`. A group gets one more bit per value for each doubling of its size,
 from 0 to 15, so that all have about the same error. n elements take n · (bits + 1/8)/8 bytes, statistics included.
 
+It does not suit gradients: that error can be several times a token's whole gradient, and training may then diverge.
+
 Sources: Huang and Schultheiss, Block Quantization of Correlated Gaussian Random Variables (1963), for the allocation of
 bits; Max, Quantizing for Minimum Distortion (1960), for the step sizes.
 """

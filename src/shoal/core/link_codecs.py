@@ -16,6 +16,7 @@ from shoal.core.graph import OpGraph
 from shoal.core.graph.opgraph import ITEM_BYTES, Value
 from shoal.core.plan import Plan, Route
 from shoal.job import AUTO, Job
+from shoal.job.tables import Compression
 from shoal.utils import registry
 
 FAST_BYTES_PER_S = 125e6
@@ -129,7 +130,7 @@ def _chooser(job: Job, cluster: Cluster, graph: OpGraph | None) -> Choose:
     back = gradient_codec(job)
     if job.compress.name == AUTO:
         assert graph is not None
-        return _automatic(cluster, graph, back, compact=job.compress.compact)
+        return _automatic(cluster, graph, back, job.compress)
     named = policy(job)
 
     def choose(dense: Mapping[Link, float]) -> dict[Link, tuple[Codec, Codec]]:
@@ -139,7 +140,7 @@ def _chooser(job: Job, cluster: Cluster, graph: OpGraph | None) -> Choose:
     return choose
 
 
-def _automatic(cluster: Cluster, graph: OpGraph, back: Codec | None, *, compact: bool) -> Choose:
+def _automatic(cluster: Cluster, graph: OpGraph, back: Codec | None, table: Compression) -> Choose:
     """Compares a sample's transfer with its compute time in one stage of a balanced pipeline over the links' devices.
     That depends on no cut, so the planner's estimates and the final plan agree."""
     exact, eight = map(compress.parse, ("none", "rotated/8"))
@@ -160,22 +161,26 @@ def _automatic(cluster: Cluster, graph: OpGraph, back: Codec | None, *, compact:
             if rate >= FAST_BYTES_PER_S or negligible:
                 chosen[link] = exact, back or exact
             else:
-                forward, backward = map(compress.parse, _lossy_names(eight_bytes * throughput / rate, compact=compact))
+                forward, backward = map(compress.parse, _lossy_names(eight_bytes * throughput / rate, table))
                 chosen[link] = forward, back or backward
         return chosen
 
     return choose
 
 
-def _lossy_names(share: float, *, compact: bool) -> tuple[str, str]:
-    """The codecs of activations and gradients on a link where 8 bits take this `share` of a stage's compute time."""
+def _lossy_names(share: float, table: Compression) -> tuple[str, str]:
+    """The codecs of activations and gradients on a link where 8 bits take this `share` of a stage's compute time.
+
+    Gradients need an error in proportion to each token's size, as `rotated` has. `standardised` gives all tokens the
+    same error, which swamps the small gradients of tokens that are predicted well or have large activations.
+    """
     if share < SLOW_SHARE:
         return "rotated/8", "rotated/8"
-    if not compact:
+    if not table.compact:
         return "rotated/8", "rotated/4"
     if share < VERY_SLOW_SHARE:
-        return "standardised/6", "standardised/4"
-    return "standardised/4", "standardised/3"
+        return "standardised/6", "standardised/4" if table.compact_gradients else "rotated/4"
+    return "standardised/4", "standardised/3" if table.compact_gradients else "rotated/4"
 
 
 def _typical_activation(graph: OpGraph) -> Value:

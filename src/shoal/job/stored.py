@@ -46,6 +46,7 @@ KEPT: Mapping[str, Any] = {
     "compress.name": None,
     "compress.factor": None,
     "compress.compact": False,
+    "compress.compact_gradients": True,
     "compress.select": "micro-batch",
     "compress.both_losses": False,
     "run.precision": None,
@@ -78,6 +79,8 @@ def with_implied(tables: Mapping[str, Any]) -> dict[str, Any]:
         implied["model.task"] = "causal-lm"
     if source.value(("grpo", "rewards")) is None:
         del implied["grpo.csv_numbers"]
+    if not source.value(("compress", "compact")):
+        del implied["compress.compact_gradients"]
     for key, value in implied.items():
         path = tuple(key.split("."))
         if isinstance(source.value(path[:-1]), dict) and source.value(path) is None:
