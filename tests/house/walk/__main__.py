@@ -17,6 +17,7 @@ import argparse
 import json
 import re
 import shutil
+import signal
 import sys
 import tempfile
 import time
@@ -119,6 +120,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="install nothing, and train a miniature")
     parser.add_argument("--keep", action="store_true", help="keep the homes and the screens after a success too")
     arguments = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the commands are killed too
     folder = Path(tempfile.mkdtemp(prefix="shoal-readme-"))
     print(f"the homes are in {folder}", flush=True)  # noqa: T201
     try:
