@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import ChainDataset, DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, random_split
 
-import shoal
 from shoal.api.sharing import description
-from shoal.api.sharing.rows import Rows, next_shuffle_seed
+from shoal.api.sharing.reader import check_batches
+from shoal.api.sharing.rows import Rows
 from shoal.api.sharing.weights import TrainableWeights
 from shoal.errors import UserError
 from shoal.job import Job
@@ -109,25 +111,40 @@ def test_a_script_that_trains_an_adapter_is_priced_and_relayed_as_one(is_frozen:
     assert jobs.trains_all_weights(job) is not is_frozen
 
 
-def test_leased_rows_follow_the_first_epoch_of_a_shuffling_loader_and_draw_nothing() -> None:
-    loader = DataLoader(range(10), batch_size=4, shuffle=True)
-    state = torch.get_rng_state()
-    seed = next_shuffle_seed()
-    epochs = [
-        [Rows(loader).at([(first, first + 4)], seed) for first in range(start, start + 12, 4)] for start in (0, 12)
-    ]
-    assert torch.equal(state, torch.get_rng_state())
-    assert epochs[0] == [batch.tolist() for batch in loader]
-    assert epochs[1] != epochs[0] and sorted(row for batch in epochs[1] for row in batch) == [*range(10)]
+def test_slow_rows_are_sampled_more_thinly_and_still_compared(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Images(Dataset):
+        def __init__(self, row_s: float, shift: int = 0) -> None:
+            self.row_s = row_s
+            self.shift = shift
+
+        def __len__(self) -> int:
+            return 5000
+
+        def __getitem__(self, row: int) -> int:
+            clock[0] += self.row_s
+            return row + self.shift
+
+    clock = [0.0]
+    monkeypatch.setattr(description, "time", SimpleNamespace(perf_counter=lambda: clock[0]))
+    check_batches(Rows(DataLoader(Images(0.01), batch_size=64)))
+    slow = described_data(Images(0.01))
+    assert clock[0] < 5.0
+    job = hosted(described_data(Images(0.0)))
+    terms.check(job, slow)
+    with pytest.raises(UserError, match="the digest of 64 rows differs"):
+        terms.check(job, described_data(Images(0.01, shift=1)))
 
 
-def test_what_cannot_be_shared_is_refused_by_name() -> None:
-    model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
-    optimizer = torch.optim.SGD(model.parameters())
-    with pytest.raises(UserError, match="BatchNorm1d"), shoal.share(model, optimizer, steps=3) as run:
-        next(run.batches(DataLoader(range(4))))
-    with pytest.raises(UserError, match="streamed"), shoal.share(model, optimizer, steps=3) as run:
-        next(run.batches(DataLoader(ChainDataset([]))))
-    torch.optim.lr_scheduler.LinearLR(optimizer)
-    with pytest.raises(UserError, match="scheduler"):
-        shoal.share(model, optimizer, steps=3)
+def test_a_split_without_a_seed_is_refused_with_that_advice() -> None:
+    splits = [random_split(range(40), [30, 10], torch.Generator().manual_seed(seed))[0] for seed in (0, 1)]
+    with pytest.raises(UserError, match="set a seed"):
+        terms.check(hosted(described_data(splits[0])), described_data(splits[1]))
+
+
+def test_every_setting_of_an_optimizer_is_compared_except_its_kernels() -> None:
+    def described_optimizer(**settings) -> str:
+        return terms.encode(description.optimizer_terms(torch.optim.Adadelta(nn.Linear(1, 1).parameters(), **settings)))
+
+    terms.check(hosted(described_optimizer()), described_optimizer(foreach=True))
+    with pytest.raises(UserError, match=r"the optimizer's rho differs: this script has 0\.5"):
+        terms.check(hosted(described_optimizer()), described_optimizer(rho=0.5))

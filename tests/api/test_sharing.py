@@ -49,6 +49,17 @@ def test_a_loop_trains_as_before_until_a_friend_joins_and_both_end_with_one_mode
     assert sum([*losses.values()][-20:]) < 0.3 * sum(alone[step] for step in range(20))
 
 
+def test_a_loop_over_epochs_ends_with_one_state_and_one_rate(group: Group) -> None:
+    host = group.start("host", "epoch_loop.py")
+    friend = group.start("friend", "epoch_loop.py", **host.invitation())
+    friend.trains_with_a_friend()
+    group.pace(0.002)
+    assert_equal(host.result(), friend.result())
+    rates = friend.reports("rate")
+    assert max(rates) == 299 and all(rate == pytest.approx(0.01 * 0.9 ** (step // 25)) for step, rate in rates.items())
+    assert "follows the run's" not in friend.errors and "among the members" not in friend.errors + host.errors
+
+
 @pytest.mark.parametrize(
     "trainer", ["SFTTrainer", *(pytest.param(name, marks=pytest.mark.slow) for name in ("Trainer", "DPOTrainer"))]
 )

@@ -59,6 +59,29 @@ def test_the_trainer():
     assert private.output_folder(trainer) == "out"
 
 
+@pytest.mark.system
+def test_the_trainers_losses_are_corrected(tmp_path):
+    class Correction(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **parts):
+            if state.global_step == 1:
+                private.leave_out_of_logged_loss(trainer)
+                private.add_to_total_loss(trainer, 10.0)
+
+    arguments = transformers.TrainingArguments(tmp_path, max_steps=2, logging_steps=2, use_cpu=True, save_strategy="no")
+    rows = [{"input": torch.ones(1)}]
+    trainer = transformers.Trainer(torch.nn.Linear(1, 1), arguments, train_dataset=rows, callbacks=[Correction()])
+    trainer.training_step = lambda *_: torch.tensor(1.0)
+    assert trainer.train().training_loss == 6.0
+    assert trainer.state.log_history[0]["loss"] == 2.0
+
+    prepared = type(trainer.optimizer)(torch.optim.SGD(trainer.model.parameters()), scaler=torch.amp.GradScaler("cpu"))
+    prepared.scaler.scale(trainer.model(torch.tensor([torch.inf]))).backward()
+    prepared.step()
+    assert prepared.step_was_skipped
+    private.forget_overflow(prepared)
+    assert not prepared.step_was_skipped
+
+
 def test_an_adapter_is_switched_off_and_on():
     model = adapted("llama")
     base = miniature("llama")(BATCH[0]).logits

@@ -64,6 +64,21 @@ def output_folder(trainer: Any) -> str:
     return trainer._get_output_dir(trial=None)
 
 
+def leave_out_of_logged_loss(trainer: Any) -> None:
+    """Keep the step that `trainer` has just taken out of the number by which it divides its next logged loss."""
+    trainer._globalstep_last_logged += 1
+
+
+def add_to_total_loss(trainer: Any, loss: float) -> None:
+    """Add to the sum from which `trainer` computes its final ``train_loss``."""
+    trainer._total_loss_scalar += loss
+
+
+def forget_overflow(optimizer: Any) -> None:
+    """Have an optimizer that accelerate has prepared no longer report that its last step was skipped."""
+    optimizer._is_overflow = False
+
+
 @contextmanager
 def adapter_off(model: nn.Module) -> Iterator[None]:
     """As peft's ``disable_adapter``, which on exit would also unfreeze the factors that Shoal keeps frozen."""

@@ -15,23 +15,21 @@ import torch
 from torch import Tensor
 from transformers import TrainerCallback
 
+from shoal.api.sharing.description import plain
 from shoal.api.sharing.member import ShareOptions
-from shoal.api.sharing.rows import Rows
-from shoal.api.sharing.steps import SharedSteps
-from shoal.api.sharing.training import SharedTraining
+from shoal.api.sharing.notes import say
+from shoal.api.sharing.optimizer import unwrapped
+from shoal.api.sharing.rows import Division, Rows
+from shoal.api.sharing.settings import trainer_terms
+from shoal.api.sharing.training import Lease, SharedTraining
 from shoal.errors import UserError
-from shoal.runtime.scripts.terms import Terms
+from shoal.utils import transformers_private
 
 GENERATING = ("GRPOTrainer", "RLOOTrainer", "PPOTrainer", "OnlineDPOTrainer")
-SETTINGS = (
-    "lr_scheduler_type",
-    "max_grad_norm",
-    "seed",
-    "data_seed",
-    "label_smoothing_factor",
-    "neftune_noise_alpha",
-    "beta",
-)
+GENERATED_LENGTHS = ("max_new_tokens", "max_completion_length")
+"""Any other trainer generates if its settings have one of these and a temperature."""
+MEAN_LOSSES = ("Trainer", "SFTTrainer", "DPOTrainer")
+"""With a language model, the `compute_loss` of these is a mean over independent rows."""
 
 
 class _Placeholder(dict[str, Any]):
@@ -58,17 +56,43 @@ def _check(trainer: Any) -> None:
         "FSDP": trainer.is_fsdp_enabled,
         "DDP": arguments.world_size > 1,
         "auto_find_batch_size": arguments.auto_find_batch_size,
-        "a schedule that follows the held-out loss": _plain(arguments.lr_scheduler_type)
+        "a schedule that follows the held-out loss": plain(arguments.lr_scheduler_type)
         in ("reduce_lr_on_plateau", "greedy"),
         **{name: name in classes for name in GENERATING},
+        f"{classes[0]}, which generates,": hasattr(arguments, "temperature")
+        and any(hasattr(arguments, name) for name in GENERATED_LENGTHS),
     }
     for name, applies in unsupported.items():
         if applies:
             raise UserError(f"a script with {name} cannot be shared", hint="docs/own-script.md says what can")
 
 
-def _plain(value: Any) -> Any:
-    return getattr(value, "value", value)
+def _division(trainer: Any) -> Division:
+    owner = next(each for each in type(trainer).__mro__ if "compute_loss" in vars(each))
+    is_known = owner.__name__.removeprefix("_Unsloth") in MEAN_LOSSES and not trainer.compute_loss_func
+    is_language_model = hasattr(trainer.model, "can_generate") and trainer.model.can_generate()
+    return Division.ROWS if is_known and is_language_model else Division.MICRO_BATCHES
+
+
+def _needs_agreed(control: Any) -> bool:
+    return control.should_evaluate or control.should_save or control.should_training_stop
+
+
+class _MeanLoss:
+    """The loss of the steps that a member has computed. The Trainer would count the others as zero."""
+
+    def __init__(self) -> None:
+        self.total: Tensor | float = 0.0
+        self.computed = 0
+        self.idle = 0
+        self._added = 0.0
+
+    def correct(self, trainer: Any) -> None:
+        """Add the mean to the Trainer's sum, once for each idle step."""
+        if self.idle and self.computed:
+            missing = self.idle * float(self.total) / self.computed
+            transformers_private.add_to_total_loss(trainer, missing - self._added)
+            self._added = missing
 
 
 class SharingCallback(TrainerCallback):
@@ -77,10 +101,11 @@ class SharingCallback(TrainerCallback):
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._training: SharedTraining | None = None
-        self._steps: SharedSteps | None = None
-        self._rows: Rows | None = None
-        self._leased: list[int] | None = None
+        self._lease: Lease | None = None
         self._micro_count = 0
+        self._mean = _MeanLoss()
+        self._missed: int | None = None
+        """The last step whose evaluation this member has passed over."""
         self._losses: list[Tensor] = []
         self._idle = ExitStack()
         self._get_batch_samples = trainer.get_batch_samples
@@ -103,86 +128,104 @@ class SharingCallback(TrainerCallback):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         trainer = self._trainer
-        self._rows = Rows(parts["train_dataloader"], args.gradient_accumulation_steps)
-        optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
-        settings = self._settings(state.max_steps)
+        self._mean = _MeanLoss()
+        self._missed = None
         self._training = SharedTraining(
-            self.options, trainer.model, optimizer, self._rows, settings, first=state.global_step, steps=state.max_steps
+            self.options,
+            trainer.model,
+            unwrapped(trainer.optimizer),
+            Rows(parts["train_dataloader"], args.gradient_accumulation_steps, _division(trainer)),
+            trainer_terms(trainer, state.max_steps),
+            first=state.global_step,
+            steps=state.max_steps,
         )
-        self._steps = self._training.steps
 
     def on_step_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        steps = self._steps
-        assert steps is not None
+        training = self._training
+        assert training is not None
         self._idle.close()
         done = state.global_step
-        steps.end(done - 1, float(sum(self._losses)) if self._leased else 0.0)
-        if self._leased == []:
+        strategies = [plain(args.save_strategy), plain(args.eval_strategy)]
+        ends_epoch = "epoch" in strategies and done % training.rows.steps_per_epoch == 0
+        loss = sum(self._losses)
+        training.end(done - 1, float(loss) if self._lease else 0.0, is_compared=ends_epoch or _needs_agreed(control))
+        if self._lease is None or self._lease.counts:
+            self._mean.computed += 1
+            self._mean.total = self._mean.total + torch.as_tensor(loss).nan_to_num(0.0, 0.0, 0.0)
+        else:
+            self._mean.idle += 1
             control.should_log = False
-            self._trainer._globalstep_last_logged += 1  # the logged loss is a mean over the steps since then
-        control.should_training_stop |= steps.is_over
+            transformers_private.leave_out_of_logged_loss(self._trainer)
+        control.should_training_stop |= training.steps.is_over
         self._load_agreed_if_due(state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        self._mean.correct(self._trainer)
         self._load_agreed_if_due(state, control)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        if self._steps is not None and state.global_step < state.max_steps:
-            self._steps.stop_early(state.global_step)
+        if args.load_best_model_at_end and self._missed is not None:
+            best = state.best_model_checkpoint or "its last"
+            missed = f"this machine has missed evaluations up to step {self._missed:,}"
+            say(f"{missed}, so its best model, {best}, may differ from the others' in all trained weights")
+        if self._training is not None and state.global_step < state.max_steps:
+            self._training.stop_early(state.global_step)
 
     def _load_agreed_if_due(self, state: Any, control: Any) -> None:
-        """Load the agreed weights for an evaluation, a checkpoint or the end. The first two are skipped if the run is
-        beyond their step. `on_train_end` would be too late: it follows the loading of the best model."""
-        assert self._steps is not None
-        is_due = control.should_evaluate or control.should_save or control.should_training_stop
-        if is_due and not self._steps.load_agreed(state.global_step):
+        """Load the agreed weights and state for an evaluation, a checkpoint or the end. The first two are skipped if
+        the run is beyond their step. `on_train_end` would be too late: it follows the loading of the best model."""
+        assert self._training is not None
+        if not _needs_agreed(control):
+            return
+        if self._training.steps.load_agreed(state.global_step):
+            self._training.compare(state.global_step)
+        else:
+            self._missed = state.global_step if control.should_evaluate else self._missed
             control.should_evaluate = control.should_save = False
 
     def _batches(self, own: Iterator[Any], count: int, *arguments: Any, **keywords: Any) -> Any:
         self._losses = []
-        self._leased = None if self._training is None else self._training.begin(self._trainer.state.global_step)
-        if self._leased is None:
+        self._lease = None if self._training is None else self._training.begin(self._trainer.state.global_step)
+        if self._lease is None:
             return self._get_batch_samples(own, count, *arguments, **keywords)
-        rows = self._rows
-        assert rows is not None
-        self._micro_count = -(-len(self._leased) // rows.micro)
-        if not self._micro_count:
+        leased = self._lease.batches[:count]
+        self._micro_count = len(leased)
+        if not leased:
             self._without_loss_scaling()
             return [_Placeholder()] * count, None
-        parts = (self._leased[first : first + rows.micro] for first in range(0, len(self._leased), rows.micro))
-        batches, targets = self._get_batch_samples(map(rows.collated, parts), self._micro_count, *arguments, **keywords)
+        batches, targets = self._get_batch_samples(iter(leased), len(leased), *arguments, **keywords)
         return [*batches, *[_Placeholder()] * (count - len(batches))], targets
 
     def _step(self, model: Any, inputs: Any, *arguments: Any, **keywords: Any) -> Tensor:
-        if isinstance(inputs, _Placeholder):
-            return torch.zeros((), device=self._trainer.args.device)
-        if self._leased:
-            self._trainer.current_gradient_accumulation_steps = self._micro_count
-        loss = self._training_step(model, inputs, *arguments, **keywords)
-        self._losses.append(loss)
-        return loss
+        training = self._training
+        if training is None or self._lease is None:
+            self._losses.append(self._training_step(model, inputs, *arguments, **keywords))
+            return self._losses[-1]
+        nothing = torch.zeros((), device=self._trainer.args.device)
+        if isinstance(inputs, _Placeholder) or not self._lease.batches:
+            return nothing
+        self._trainer.current_gradient_accumulation_steps = self._micro_count
+        try:
+            self._losses.append(self._training_step(model, inputs, *arguments, **keywords))
+        except Exception as error:
+            training.fail(self._trainer.state.global_step, error)
+            self._lease = Lease()
+            model.zero_grad()
+            self._without_loss_scaling()
+        return self._losses[-1] if self._lease.counts else nothing
 
     def _without_loss_scaling(self) -> None:
         """Turn loss scaling off for an idle step. In float16, the scaler would refuse a step without gradients."""
         trainer = self._trainer
         if getattr(trainer.optimizer, "scaler", None) is not None:
+            transformers_private.forget_overflow(trainer.optimizer)  # or the schedule would stand still
             for owner, name, value in ((trainer.accelerator, "native_amp", False), (trainer.optimizer, "scaler", None)):
                 self._idle.callback(setattr, owner, name, getattr(owner, name))
                 setattr(owner, name, value)
 
-    def _settings(self, steps: int) -> Terms:
-        trainer = self._trainer
-        arguments = trainer.args
-        return {
-            "the trainer": type(trainer).__name__.removeprefix("Unsloth"),
-            "the warm-up": arguments.get_warmup_steps(steps),
-            **{name: _plain(getattr(arguments, name, None)) for name in SETTINGS},
-            "the chat template": getattr(trainer.processing_class, "chat_template", None),
-        }
-
     def _close(self) -> None:
         self._idle.close()
         training = self._training
-        self._training = self._steps = None
+        self._training = None
         if training is not None:
             training.close()

@@ -93,7 +93,7 @@ def _hint(name: str, here: Terms, there: Terms) -> str:
 
 def _difference(name: str, own: Any, other: Any) -> tuple[str, str] | None:
     if name == BASE_MODEL and isinstance(own, list) and isinstance(other, list):
-        if _are_close(own[1:], other[1:]):
+        if are_close(own[1:], other[1:]):
             return None
         return repr(own[0]), "other weights under that name" if own[:1] == other[:1] else repr(next(iter(other), None))
     if name == DATA_NUMBERS and _are_numbers(own) and _are_numbers(other) and len(own) == len(other):
@@ -119,7 +119,8 @@ def _are_numbers(values: Any) -> bool:
     return isinstance(values, list) and all(isinstance(value, int | float) for value in values)
 
 
-def _are_close(own: Sequence[Any], other: Sequence[Any]) -> bool:
+def are_close(own: Sequence[Any], other: Sequence[Any]) -> bool:
+    """Whether two samples of weights are equal up to their precisions."""
     if len(own) != len(other) or not _are_numbers(other):
         return False
     return all(math.isclose(a, b, rel_tol=ROUNDING, abs_tol=1e-6) for a, b in zip(own, other, strict=True))
