@@ -349,8 +349,14 @@ class _Run(Shared, Generic[T]):
                 worker.address.inbox.lose(gone.peer, why)
                 awake.append(worker.peer)
                 if worker.world.roster is not None:
-                    (worker.world.roster.ended if gone.done else worker.world.roster.lost)(gone.peer, why)
+                    is_told = gone.done and self._is_connected(gone, worker)
+                    (worker.world.roster.ended if is_told else worker.world.roster.lost)(gone.peer, why)
         self._collectives.lose(gone.peer, awake, why)
+
+    def _is_connected(self, gone: SimulatedWorker[T], other: SimulatedWorker[T]) -> bool:
+        """Whether `gone` could say to `other` that it is leaving."""
+        roster = gone.world.roster
+        return roster is not None and other.peer in roster.here and not self.post.apart(gone.peer, other.peer)
 
     # ------------------------------------------------------------------------------------------------ faults
 
