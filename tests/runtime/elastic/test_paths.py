@@ -65,6 +65,14 @@ def steps_per_s(run: Measured) -> float:
     return (last - first) / (until - since)
 
 
+def test_a_slow_path_that_has_recovered_is_noticed() -> None:
+    strain = Strain(links=both_ways("friend-2", "friend-6"), at=0.0, seconds=90.0, bandwidth=0.3e6 / 8)
+    run = measure(Crowd(members=8, seconds=160.0, faults=(strain,)))
+    measured = [e for e in run.events_of("link") if (e.peer, e.fields["to"]) == ("friend-2", "friend-6")]
+    assert measured[0].fields["bandwidth_bytes_per_s"] < strain.bandwidth
+    assert measured[-1].fields["bandwidth_bytes_per_s"] > 10 * strain.bandwidth
+
+
 def both_ways(one: Peer, other: Peer) -> frozenset[tuple[Peer, Peer]]:
     return frozenset(permutations((one, other)))
 

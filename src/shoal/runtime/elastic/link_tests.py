@@ -128,7 +128,7 @@ class LinkTests:
         """Whether either direction of the link to `peer` is clearly faster than it was."""
         ping = partial(self._pings.round_trip_s, peer, within=self.echo_s(peer) + CHANGED * LONG_PING_S)
         with suppress(Late, PeerLost):
-            empty_s = await ping(0)
+            empty_s = min(await ping(0), self.echo_s(peer))  # one that was held up would make any burst seem quick
             for is_inbound, (_, bandwidth) in enumerate((self.near[peer], self.inbound[peer])):
                 nbytes = min(LARGEST_REPLY_BYTES, int(LONG_PING_S * bandwidth))
                 if nbytes / bandwidth < PING_S:

@@ -15,7 +15,9 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from statistics import median_high
+from itertools import permutations
+from statistics import median_high, median_low
+from typing import Any
 
 import torch
 
@@ -23,7 +25,7 @@ from shoal.core.decisions import LONG_WAIT_S
 from shoal.core.world import Link, Payload, Peer, Tag, World
 from shoal.errors import Late, PeerLost
 from shoal.runtime.elastic.pings import Pings
-from shoal.runtime.elastic.reports import MemberLinks
+from shoal.runtime.elastic.reports import MemberLinks, Reports
 
 BURST = "link-burst"
 ACK = "link-ack"
@@ -45,6 +47,8 @@ PARTNERS = 2
 """Up to `SMALL_GROUP` members measure all their links. More measure those to so many successors each."""
 SLOWER = 2.0
 """A link is clearly slower than a member's others by this factor."""
+SLOW_PATH = 4.0
+"""A path is slow if the other links of both its ends are this many times as fast."""
 BUSY = 1.5
 """A surveyed bandwidth that is lower than its sender has assumed, by this factor, may be a share of a busy uplink."""
 ASSUMED_BYTES_PER_S = 2.5e6
@@ -173,6 +177,21 @@ def suspected_links(links: Mapping[Peer, MemberLinks]) -> Mapping[Peer, set[Peer
         peer: {other for other, its in links.items() if other in own.suspected or peer in its.suspected} - {peer}
         for peer, own in links.items()
     }
+
+
+def slow_paths(reports: Reports[Any]) -> dict[tuple[Peer, Peer], float]:
+    """The ends of each slow path, in order → its bytes per second in the slower direction."""
+    if len(reports) < 3:
+        return {}
+    bandwidths = {(one, other): reports[one].links.near[other][1] for one, other in permutations(reports, 2)}
+    outgoing = {one: sorted(bandwidths[one, other] for other in reports if other != one) for one in reports}
+    incoming = {one: sorted(bandwidths[other, one] for other in reports if other != one) for one in reports}
+    paths: dict[tuple[Peer, Peer], float] = {}
+    for (one, other), bandwidth in bandwidths.items():
+        if SLOW_PATH * bandwidth < min(median_low(outgoing[one][1:]), median_low(incoming[other][1:])):
+            ends = min(one, other), max(one, other)
+            paths[ends] = min(bandwidth, paths.get(ends, bandwidth))
+    return paths
 
 
 def _rounds(peers: Sequence[Peer], me: Peer) -> list[tuple[Peer, Peer]]:

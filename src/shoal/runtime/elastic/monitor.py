@@ -25,7 +25,7 @@ from shoal.runtime.elastic.decision import Decision, Role
 from shoal.runtime.elastic.forecast import EpochForecast
 from shoal.runtime.elastic.known_links import KnownLinks
 from shoal.runtime.elastic.link_tests import MAX_PING_BYTES, LastingDelay, LinkTests
-from shoal.runtime.elastic.links import SMALL_GROUP
+from shoal.runtime.elastic.links import SMALL_GROUP, slow_paths
 from shoal.runtime.elastic.reports import Reports
 from shoal.runtime.elastic.speed import SUDDEN, SpeedMeter
 from shoal.runtime.elastic.stalls import LONGEST_STALL_S, STALL_S, StallLimits, StallWatch
@@ -100,6 +100,7 @@ class Monitor:
         self._probe_at = 0.0
         self._tested_at = 0.0
         self._could_gain: bool | None = None
+        self._behind_slow_paths: list[Peer] = []
         self._delayed = deque[bool](maxlen=RECENT)
         self._lasting_delay = LastingDelay(0.0, 0)
         self._durations = deque[float](maxlen=SLOW_STEPS)
@@ -146,6 +147,7 @@ class Monitor:
         self._done = self._steps if decision.is_complete else decision.step
         self._tests.near = reports[me].links.near
         self._tests.inbound = {peer: report.links.near[me] for peer, report in reports.items() if peer != me}
+        self._behind_slow_paths = [peer for ends in slow_paths(reports) if me in ends for peer in ends if peer != me]
         self.meet()
 
     def begin(self, forecast: EpochForecast | None, outline: object) -> None:
@@ -316,7 +318,11 @@ class Monitor:
         self._delayed.append(self._tests.was_slow and waited_too_long)
         measuring_s = max(SHORTEST_MEASUREMENT_S, links.measuring_s)
         if sum(self._delayed) >= SLOW_STEPS and now - links.measured_at > (self._link_backoff**2 - 1) * measuring_s:
-            self._measure_again("a link is slower than it was")
+            if forecast.lag and forecast.flows > 1 and waiting_s > forecast.step_s and links.suspects:
+                self.stop()
+                self._spawn(self._give_up_rounds(min(links.suspects)))
+            else:
+                self._measure_again("a link is slower than it was")
             return
         if not forecast.can_measure or self._world.members.bypassed:
             return
@@ -334,22 +340,26 @@ class Monitor:
             self._tested_at = now
             if self._could_gain is None:
                 self._could_gain = forecast.gain_with_links(FASTER) > LINK_GAIN
-            if self._could_gain and is_idle:
+            if (self._could_gain or self._behind_slow_paths) and is_idle:
                 self._spawn(self._look_for_faster_links())
 
     async def _look_for_slow_path(self, forecast: EpochForecast) -> None:
         peer = await self._tests.first_slow(self._successors, within=LONGEST_STALL_S, flows=forecast.flows)
-        if peer is not None and forecast.lag:  # an orderly change would wait for the rounds that have queued up
-            self._stalls.abort(peer)
+        if peer is not None and forecast.lag:
+            await self._give_up_rounds(peer)
         elif peer is not None:
             self._measure_again(f"the link to {peer} is slower than the others")
 
+    async def _give_up_rounds(self, slow_peer: Peer) -> None:
+        """An orderly change would wait for the rounds that have queued up on the link to `slow_peer`."""
+        self._stalls.abort(slow_peer)
+
     async def _look_for_faster_links(self) -> None:
-        peers = sorted(self._tests.near)
+        peers = sorted(self._tests.near) if self._could_gain else []
         if len(peers) >= SMALL_GROUP:  # one link shows the uplink, and each member takes another
             turn = int(self._tested_at) + sum(peer < self._world.me for peer in peers)
             peers = [peers[turn % len(peers)]]
-        for peer in peers:
+        for peer in dict.fromkeys([*self._behind_slow_paths, *peers]):
             if await self._tests.is_faster(peer):
                 self._measure_again(f"the link to {peer} is faster than it was")
                 return

@@ -6,35 +6,17 @@ run goes on. A slow path is priced by the decision like any other link.
 
 from __future__ import annotations
 
-from itertools import permutations
-from statistics import median_low
 from typing import Any
 
 from shoal.core.world import Peer, World
 from shoal.runtime.elastic.clock import RegroupClock
 from shoal.runtime.elastic.layout import MemberContext
+from shoal.runtime.elastic.links import slow_paths
 from shoal.runtime.elastic.reports import Reports
 from shoal.utils.text import names
 
 READMISSION_S = 3.0
 """How long a member that is no longer shut out waits to be taken in, before it goes on alone."""
-SLOW_PATH = 4.0
-"""A path is slow if the other links of both its ends are this many times as fast."""
-
-
-def slow_paths(reports: Reports[Any]) -> dict[tuple[Peer, Peer], float]:
-    """The ends of each slow path, in order → its bytes per second in the slower direction."""
-    if len(reports) < 3:
-        return {}
-    bandwidths = {(one, other): reports[one].links.near[other][1] for one, other in permutations(reports, 2)}
-    outgoing = {one: sorted(bandwidths[one, other] for other in reports if other != one) for one in reports}
-    incoming = {one: sorted(bandwidths[other, one] for other in reports if other != one) for one in reports}
-    paths: dict[tuple[Peer, Peer], float] = {}
-    for (one, other), bandwidth in bandwidths.items():
-        if SLOW_PATH * bandwidth < min(median_low(outgoing[one][1:]), median_low(incoming[other][1:])):
-            ends = min(one, other), max(one, other)
-            paths[ends] = min(bandwidth, paths.get(ends, bandwidth))
-    return paths
 
 
 class LastingCuts:
