@@ -210,7 +210,7 @@ def test_the_host_ends_its_run_after_it_has_left_and_while_it_takes_part(homes: 
     assert re.search(r"^ended +by laptop-", friend.exits(128 + signal.SIGTERM), re.MULTILINE)
     lender.until(r"^ended +by laptop-")
     lender.until("the device is free")
-    assert "no other member answers" in homes.type("laptop", "end", RUN).exits()
+    assert "nothing to end" in homes.type("laptop", "end", RUN).exits()
 
     laptop = homes.type("laptop", "host", RUN, "--resume", "--relay", "public")
     lender.until(r"^step \S+  loss")

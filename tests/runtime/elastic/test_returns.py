@@ -13,7 +13,7 @@ from runtime.worker.hosted import Session
 from runtime.worker.test_own_trouble import A, B, C
 from runtime.worker.test_pooled_faults import plans_once
 from shoal.core.world import Peer
-from shoal.runtime.elastic.closing import NOTHING_TO_END
+from shoal.runtime.elastic.closing import FINISHED_APART, FINISHING_APART, NOTHING_TO_END
 from shoal.simulation.virtual.faults import Arrive, Crash, Partition, Router
 from shoal.simulation.virtual.membership import INTRODUCTION_S
 
@@ -92,6 +92,23 @@ def test_friends_that_have_finished_apart_each_keep_their_model(make_job: MakeJo
     assert max(session.ended_at.values()) < back.at + 3.0
 
 
+def test_a_friend_that_was_cut_off_until_the_end_says_so_and_does_not_replace_the_groups_model(
+    make_job: MakeJob, tmp_path: Path
+) -> None:
+    """It keeps its copy for the host, which has long finished when it is started again."""
+    kept: Models = {}
+    members = exporting_at_rest(three("diloco", make_job, tmp_path), kept)
+    apart = Partition(((C,),), MIDWAY_S, AFTER_END_S)
+    session = members.run((A, B, C), apart, Arrive(A, apart.at + apart.seconds + 1, resumes=True), keep_s=KEEP_S)
+    assert not session.errors
+    assert f"finishing without an answer from {A}, {B}; {FINISHING_APART}" in notes(session, C)
+    assert notes(session, C)[-1] == FINISHED_APART
+    assert not [note for peer in (A, B) for note in notes(session, peer) if FINISHING_APART in note]
+    assert any(not torch.equal(weights, kept[C][name]) for name, weights in members.exported(B).items())
+    members.check_exports((A, B))
+    members.check_exports((C,), kept[C])
+
+
 @pytest.mark.parametrize("kind", LAYOUTS)
 def test_a_host_that_returns_to_end_the_run_waits_for_its_friends_to_call(
     make_job: MakeJob, tmp_path: Path, kind: str
@@ -100,6 +117,7 @@ def test_a_host_that_returns_to_end_the_run_waits_for_its_friends_to_call(
     faults = Router(B, 0.5), Router(C, 0.5), Arrive(A, 1.0, resumes=True)
     session = members.run((A, B, C), *faults, leaves={A: MIDWAY_S}, ends={A: 1.0})
     assert [(one.stopped, one.ended_by, one.unreached) for one in session.outcomes.values()] == [(True, A, ())] * 3
+    assert notes(members.run((A,), ends={A: 0.0}), A)[-1] == NOTHING_TO_END
 
 
 def test_a_host_names_the_member_that_it_could_not_tell_to_end(make_job: MakeJob, tmp_path: Path) -> None:

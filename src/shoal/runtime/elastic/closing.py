@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from shoal.core.world import Peer
@@ -14,6 +16,7 @@ from shoal.runtime.elastic.layout import MemberContext
 from shoal.runtime.elastic.reports import Reports, final_holders, servers
 from shoal.runtime.loop.lifecycle import Signal
 from shoal.runtime.loop.reporting import Report, except_for
+from shoal.utils.files import write_whole
 from shoal.utils.text import names
 
 RECONNECT_DEADLINES = 5
@@ -23,6 +26,7 @@ LONGEST_CALL_WAIT_S = 20.0
 """The limit of that time after a start. The others have been calling since they lost this member."""
 MAY_HAVE_FINISHED = "the other members do not answer, and may have finished the run; looking for them"
 FINISHED_APART = "the others have finished with another model while they were cut off; this machine keeps its own"
+FINISHING_APART = "members that have trained on while they were cut off have another model"
 NOTHING_TO_END = "no other member answers, so there is nothing to end"
 
 
@@ -50,9 +54,27 @@ class RunEnding:
         if local_workers is None or not self._run_options.resume or self._run_options.is_kept:
             return
         self._came_to_end = self._run_options.ends_run()
+        if (file := self._ended_file) is not None and not self._came_to_end:
+            with suppress(OSError):
+                file.unlink()
         may_repeat_steps = self._unreached(local_workers) and not self._history.has_final_model
         if self._came_to_end or may_repeat_steps:
             self._expect_others(LONGEST_CALL_WAIT_S)
+
+    @property
+    def _ended_file(self) -> Path | None:
+        """Lists the members that the host's last ending has not reached. Its checkpoint may be older than that."""
+        folder = self._run_options.folder
+        return folder.ended if folder is not None and self._run_options.is_host else None
+
+    def _unreached_before(self) -> tuple[Peer, ...] | None:
+        """The members in `_ended_file`; None unless the host has ended the run since it last took part."""
+        if (file := self._ended_file) is not None:
+            with suppress(OSError, ValueError):
+                return tuple(
+                    peer for peer in file.read_text("utf-8").split() if not self._run_options.is_expelled(peer)
+                )
+        return None
 
     def _expect_others(self, longest_s: float = math.inf) -> None:
         wait_s = min(longest_s, RECONNECT_DEADLINES * self._member.job.run.peer_deadline)
@@ -77,20 +99,40 @@ class RunEnding:
 
     async def postpones_end(self, clock: RegroupClock) -> bool:
         """As `Membership.postpones_end`."""
+        world = self._world
+        if world.is_interrupted() and self._others(world.present) and not self._others(world.peers):
+            await clock.regroup(clock.now)  # raises: the others take in this member, which has computed without a pause
         if self._expects_others:
             self._member.show_wait("looking for the other members, which may have finished the run")
             if await clock.await_change(lambda: not self._expects_others):
                 return True
+        self._note_absent_members()
         self._history.attendance.add_departures(self._world.peers)  # for the last checkpoint
         return False
 
-    def part_from(self, rivals: Collection[Peer], departure: Departure) -> None:
+    def _note_absent_members(self) -> None:
+        """Warn those who may be finishing only a copy of the run: the members without the host, and a host that has
+        lost most members."""
+        history = self._history
+        present = self._world.peers
+        if history.has_final_model or self._run_options.is_kept or self._run_options.local_workers is None:
+            return
+        unreached = self._unreached(present)
+        hosts = {*history.attendance.hosts}
+        if hosts.isdisjoint(present):
+            is_copy = len(unreached) >= len(present) or not hosts.isdisjoint(unreached)
+        else:
+            is_copy = len(unreached) > len(present)
+        if is_copy:
+            self._member.note(f"finishing without an answer from {names(unreached)}; {FINISHING_APART}")
+
+    def part_from(self, rivals: Collection[Peer], departure: Departure, *, is_sharded: bool) -> None:
         """Bring about an epoch in which only one final model is left. A rival whose user may have exported its model
-        leaves with it. Any other gives its model up."""
+        leaves with it, as does one that has stored a pool's. Any other gives its model up."""
         self._member.monitor.stop()
         if self._world.me not in rivals:
             return
-        if self._run_options.is_kept or self._run_options.serve:
+        if is_sharded or self._run_options.is_kept or self._run_options.serve:
             self._member.note(FINISHED_APART)
             departure.dismiss()
         else:
@@ -102,10 +144,15 @@ class RunEnding:
         unreached = self._unreached(reports)
         self._history.attendance.add_departures(reports)
         if self._came_to_end:
+            if (before := self._unreached_before()) is not None:
+                unreached = before
             failed = f"no other member answers, so the run was not ended; {names(unreached)} may train on"
             self._member.note(failed if unreached else NOTHING_TO_END, step)
             return
         self._history.record_ending(host, unreached)
+        if (file := self._ended_file) is not None:
+            with suppress(OSError):  # on a full disk, a second ending only warns without cause
+                write_whole(file, "".join(f"{peer}\n" for peer in unreached))
         scope = f", {except_for(unreached)}" if unreached else " for all members"
         self._member.note(f"{host} has ended the run{scope}", step)
 

@@ -119,7 +119,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         meeting = EpochMeeting(self._member, layout, last)
         reports = await meeting.reports(await layout.report(last, replace(self._report(), stock=stock)))
         if rivals := layout.rival_holders(reports):
-            self._ending.part_from(rivals, self._departure)
+            self._ending.part_from(rivals, self._departure, is_sharded=layout.is_sharded)
             return Idle()
         self._learn_from(reports)
         decider = layout.rules.decider(reports)

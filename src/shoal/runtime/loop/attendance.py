@@ -67,6 +67,10 @@ class Attendance:
         self.work = dict(other.work)
         self.work_to = other.work_to
 
+    def holders(self, step: int) -> frozenset[Peer]:
+        """The members that are known to have this member's model, if it has finished the run after `step` steps."""
+        return frozenset(self.complete if step == self.complete_at else ())
+
     def is_owed(self, step: int) -> bool:
         """Whether the run has finished after `step` steps, and the host is not known to have its model."""
         return step == self.complete_at and bool(self.hosts) and {*self.hosts}.isdisjoint(self.complete)

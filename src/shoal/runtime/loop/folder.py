@@ -45,6 +45,7 @@ class RunFolder:
     checkpoints = _inside("checkpoints")
     evaluations = _inside("evaluations")
     epochs = _inside("epochs")
+    ended = _inside("ended")
 
     def replicas(self, peer: str) -> Path:
         return self.root / "replicas" / peer

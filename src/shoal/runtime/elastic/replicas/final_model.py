@@ -33,10 +33,18 @@ def rival_holders(reports: Reports[MemberState]) -> list[Peer]:
     """The members that have finished the run apart from the others, with a model of their own.
 
     A model that is kept or served may have been exported, so it is never merged with another. The run's result is such
-    a model: that of the host's side, or else of the largest.
+    a model, or one that more members have finished together: that of the host's side, or else of the largest.
     """
-    states = {peer: reports[peer].held for peer in final_holders(reports)}
-    announced = {peer for peer in states if reports[peer].progress.is_kept or reports[peer].wishes.serves}
+    holders = final_holders(reports)
+    announced = {peer for peer in holders if reports[peer].progress.is_kept or reports[peer].wishes.serves}
+    sizes = {
+        peer: len(report.progress.attendance.holders(report.held.done))
+        for peer, report in reports.items()
+        if report.progress.finished
+    }
+    most = max((sizes[peer] for peer in announced), default=0)
+    larger = {peer for peer, size in sizes.items() if size > most}
+    states = {peer: reports[peer].held for peer in reports if peer in holders or peer in larger}
     sides = [*sides_of(states).values()]
     if len(sides) < 2 or not announced:
         return []
@@ -47,7 +55,8 @@ def rival_holders(reports: Reports[MemberState]) -> list[Peer]:
 
     def standing(side: Mapping[Peer, MemberState]) -> tuple[bool, bool, int]:
         peers = with_ancestors(side)
-        return bool(peers & announced), any(states[peer].is_host for peer in peers), len(peers)
+        size = max(len(peers), *(sizes[peer] for peer in peers))
+        return bool(peers & (announced | larger)), any(states[peer].is_host for peer in peers), size
 
     result = max(sides, key=standing)
     rivals = {peer for side in sides if side is not result and have_trained_apart(side, result) for peer in side}

@@ -43,7 +43,14 @@ from shoal.runtime.elastic.stages.pool_compaction import ROUNDED_SHARE, exact_co
 from shoal.runtime.elastic.stages.pool_plans import free_link_share, waits_for_links
 from shoal.runtime.elastic.stages.replication import Replicator
 from shoal.runtime.elastic.stages.resharding import Shard, ShardedState, Version
-from shoal.runtime.elastic.stages.rules import StageRules, machines_of, newest_state, placement_of, without_checkpoint
+from shoal.runtime.elastic.stages.rules import (
+    StageRules,
+    machines_of,
+    newest_state,
+    placement_of,
+    rival_holders,
+    without_checkpoint,
+)
 from shoal.runtime.elastic.stages.stage_speeds import StageTimes
 from shoal.runtime.elastic.stages.stage_weights import StageWeights
 from shoal.runtime.elastic.views import among, without_bypassed
@@ -214,6 +221,9 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
 
     def problem_with(self, last: Parts | None, report: MemberReport[StageState]) -> str:
         return "no device" if report.compute.device is None or report.compute.host is None else ""
+
+    def rival_holders(self, reports: Reports[StageState]) -> list[Peer]:
+        return rival_holders(reports, self._job)
 
     async def move(
         self, last: Parts | None, reports: Reports[StageState], decision: Decision[StageAssignment], decider: Peer

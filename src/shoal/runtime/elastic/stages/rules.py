@@ -131,6 +131,27 @@ def newest_state(reports: Reports[StageState]) -> ShardedState | None:
     return resharding.newest({peer: report.held.states for peer, report in reports.items()})
 
 
+def rival_holders(reports: Reports[StageState], job: Job) -> list[Peer]:
+    """The members that have finished the run apart from the others, and have stored a model of their own. The run's
+    result is the model of the host's side, or else of the largest."""
+    best = agreed_best(reports)
+    finals = [
+        state
+        for state in resharding.states({peer: report.held.states for peer, report in reports.items()})
+        if state.saved and state.version.is_whole(state.shards) and is_last_step(job, state.step, best)
+    ]
+
+    def side(state: ShardedState) -> set[Peer]:
+        known = (reports[peer].progress.attendance.holders(state.step) for peer in state.holders)
+        return {*state.holders}.union(*known)
+
+    def standing(state: ShardedState) -> tuple[bool, int]:
+        return any(reports[peer].wishes.is_host for peer in state.holders), len(side(state))
+
+    result = side(max(finals, key=standing)) if finals else set[Peer]()
+    return sorted({peer for state in finals if result.isdisjoint(side(state)) for peer in state.holders})
+
+
 def without_checkpoint(reports: Reports[StageState], state: ShardedState) -> list[Peer]:
     """The members that have no complete checkpoint of the step of `state`."""
     return lacking_members(state, {peer: report.held.states for peer, report in reports.items()})
