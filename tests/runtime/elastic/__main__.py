@@ -25,12 +25,13 @@ sys.path.append(str(Path(__file__).parents[2]))  # the helpers of all tests
 
 import shortcuts
 from runtime.elastic import checks
+from runtime.elastic.drawing import draw
 from runtime.elastic.playing import Played, play
-from runtime.elastic.schedules import STEP_S, Schedule, draw
+from runtime.elastic.schedules import STEP_S, Schedule
 
 COMMAND = "python -m tests.runtime.elastic"
-NETWORK_KINDS = ("routers", "call to a returning host", "cut", "slow path")
-SHOWN_EVENTS = ("roles", "synchronisation", "epoch", "standby", "broken-off", "link-stalled", "refused")
+CPU = "seconds of CPU"
+SHOWN_EVENTS = ("roles", "synchronisation", "epoch", "standby", "broken-off", "link-stalled", "refused", "renewal")
 
 
 def seeds_of(word: str) -> range:
@@ -42,7 +43,7 @@ def seeds_of(word: str) -> range:
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(COMMAND, description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("seeds", nargs="+", type=seeds_of, metavar="SEEDS", help="a seed or a range")
-    parser.add_argument("--layout", choices=STEP_S, help="skip the other layout")
+    parser.add_argument("--layout", choices=STEP_S, help="skip the other layouts")
     parser.add_argument("--verbose", action="store_true", help="also print what each member reported, and when")
     parser.add_argument("--show", action="store_true", help="print the schedules instead of playing them")
     return parser.parse_args()
@@ -61,7 +62,9 @@ def main() -> int:
     counts = {layout: Counter[str]() for layout in STEP_S}
     failed = []
     for schedule in schedules:
+        schedule_began = time.process_time()
         problems, ingredients = judge(schedule, verbose=arguments.verbose)
+        counts[schedule.layout][CPU] += time.process_time() - schedule_began
         counts[schedule.layout].update(["schedules", *ingredients])
         gc.collect()
         gc.freeze()  # libraries are imported as they are needed, and each later collection would scan them
@@ -71,8 +74,7 @@ def main() -> int:
             say(f"# {COMMAND} {schedule.seed} --verbose\n")
     say(table(counts))
     cpu_s = time.process_time() - began
-    kinds = ", ".join(f"{kind} {sum(count[kind] for count in counts.values())}" for kind in NETWORK_KINDS)
-    say(f"{len(schedules) - len(failed)} passed and {len(failed)} failed in {cpu_s:.0f} s of CPU ({kinds})", *failed)
+    say(f"{len(schedules) - len(failed)} passed and {len(failed)} failed in {cpu_s:.0f} s of CPU", *failed)
     return 1 if failed else 0
 
 
@@ -108,9 +110,12 @@ def without_reports(fields: Mapping[str, object]) -> dict[str, object]:
 
 def table(counts: Mapping[str, Counter[str]]) -> str:
     """How often each ingredient has occurred in each layout."""
-    names = sorted({name for count in counts.values() for name in count}, key=lambda name: (name != "schedules", name))
-    rows = [("", *counts), *((name, *(count[name] for count in counts.values())) for name in names)]
-    return "\n".join(f"{name:<24}" + "".join(f"{cell:>10}" for cell in cells) for name, *cells in rows)
+    names = sorted(
+        {name for count in counts.values() for name in count}, key=lambda name: (name not in ("schedules", CPU), name)
+    )
+    columns = {**counts, "all": sum(counts.values(), Counter[str]())}
+    rows = [("", *columns), *((name, *(round(count[name]) for count in columns.values())) for name in names)]
+    return "\n".join(f"{name:<30}" + "".join(f"{cell:>10}" for cell in cells) for name, *cells in rows)
 
 
 def say(*words: object) -> None:

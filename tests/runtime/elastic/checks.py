@@ -9,11 +9,13 @@ import torch
 
 from runtime.elastic import invariants, materials
 from runtime.elastic.playing import Launch, Played
-from runtime.elastic.schedules import ADAPTIVE, DETECTION_S, Schedule
+from runtime.elastic.schedules import ADAPTIVE, BATCH, DETECTION_S, MOST_STRIDE, SLOW, TIMING, Schedule
 from shoal.core.state import checkpoint
 from shoal.errors import ShoalError, UserError
+from shoal.runtime.elastic.links import BURST_BYTES
 from shoal.runtime.worker import Report
 from shoal.runtime.worlds.membership.newcomer_wait import DIAL_S
+from shoal.utils.trace import Event
 
 SLOWDOWN = 1.25
 """The most by which friends may lengthen the run of a member that could train alone."""
@@ -24,16 +26,19 @@ APART = ("gossip", "local", "rounds", "estimates", "squeeze")
 GOSSIP = ("gossip", "rounds", "local")
 UNCOMPRESSED = ("all-reduce", "direct", "diloco", "streaming", "decoupled")
 """These and `GOSSIP` are the algorithms under which the mark of a sample changes only if that sample counts."""
-EVALUATION_STEPS = 0.5 * materials.HELD_OUT / materials.BATCH
+EVALUATION_STEPS = 0.5 * materials.HELD_OUT / BATCH
 """The most that an evaluation adds to the step that it ends."""
+CONNECTING_S = 1.0
 TOLERANCE = 1e-9
+"""In float64, which no lost or repeated sample passes."""
 LOSS_RESOLUTION = 1e-7
 """A cross-entropy in float32 cannot resolve less, and a long schedule takes it to a millionth."""
-"""In float64, which no lost or repeated sample passes."""
 
 
 def problems(played: Played) -> list[str]:
-    if found := [*_ending(played)]:
+    if played.ending is not None or played.schedule.layout == TIMING:
+        return [*_exits(played)] or invariants.problems(played)
+    if found := [*_exits(played), *_ending(played)]:
         return [*found, *_time(played)]
     checks = _same_model, _shared_state, _samples, _no_setback, _time, _no_needless_wait, invariants.problems
     return [problem for check in checks for problem in check(played)]
@@ -42,7 +47,7 @@ def problems(played: Played) -> list[str]:
 # ----------------------------------------------------------------------------------------------------------- the ending
 
 
-def _ending(played: Played) -> Iterator[str]:
+def _exits(played: Played) -> Iterator[str]:
     schedule = played.schedule
     for launch in played.launches:
         if launch.ended >= played.limit_s:
@@ -52,6 +57,10 @@ def _ending(played: Played) -> Iterator[str]:
             yield f"error: {launch.member} at {launch.ended:.1f} s: {launch.error!r}"
         elif launch.has_finished and launch.outcome.step != schedule.steps:
             yield f"ending: {launch.member} has finished at step {launch.outcome.step}"
+
+
+def _ending(played: Played) -> Iterator[str]:
+    schedule = played.schedule
     if not played.finishers:
         yield "ending: nobody has finished"
     for member in schedule.speeds:
@@ -67,12 +76,17 @@ def _is_in_time(played: Played, member: str) -> bool:
 
 def _came_too_late(played: Played, launch: Launch) -> bool:
     """Whether its error only tells a member that has missed the end that the others have gone."""
+    if played.ending is not None:
+        is_lost = launch.member in played.ending.outcome.unreached or not launch.fields("start")
+        return isinstance(launch.error, ShoalError) and is_lost and launch.ended > played.schedule.ended_at
     has_outlasted_run = launch.ended > last_step_at(played) and not _is_in_time(played, launch.member)
     return isinstance(launch.error, ShoalError) and has_outlasted_run and not _is_owed_the_model(played, launch.member)
 
 
 def _gave_up_joining(played: Played, launch: Launch) -> bool:
     """Whether it was cut off before its admission, for longer than a newcomer waits, and was told to join again."""
+    if played.schedule.of(launch.member, "exile"):
+        return isinstance(launch.error, UserError) and not launch.fields("start")
     cuts = played.schedule.of(launch.member, "partition")
     was_cut_off = any(cut.at + DIAL_S <= launch.ended <= cut.until + 1 for cut in cuts)
     return isinstance(launch.error, UserError) and was_cut_off and not launch.reports
@@ -94,16 +108,28 @@ def last_step_at(played: Played) -> float:
 
 
 def _last_steps(played: Played) -> dict[str, float]:
-    """Member → when it first completed the last step."""
+    """Member → when it first completed the last step. An exile's are not the run's."""
     counted = [event for event in played.events_of("broken-off") if event.fields["counts"]]
     events = [e for e in (*played.events_of("step"), *counted) if e.fields["step"] == played.schedule.steps - 1]
+    if played.schedule.batch != BATCH:
+        events += _last_strides(played)
+    events = [event for event in events if not played.schedule.of(event.peer, "exile")]
     return {event.peer: event.at for event in sorted(events, key=lambda event: -event.at)}
+
+
+def _last_strides(played: Played) -> list[Event]:
+    """The events of the local steps that cover the last step and some before it."""
+    steps = played.schedule.steps
+    finishers = {launch.member for launch in played.launches if steps in (f["step"] for f in launch.fields("step"))}
+    latest = {event.peer: event for event in played.events_of("step") if event.peer in finishers}
+    return [event for event in latest.values() if event.fields["step"] >= steps - MOST_STRIDE]
 
 
 def together(played: Played) -> list[str]:
     """The members that have finished, except friends that missed the end and did the remaining steps once more."""
     end = last_step_at(played) + played.schedule.step_s
     repeaters = {member for member, at in _last_steps(played).items() if at > end and not _is_in_time(played, member)}
+    repeaters |= {member for exile in played.schedule.of_kind("exile") for member in exile.members}
     repeaters -= {played.schedule.anchor}
     return [member for member in played.finishers if member not in repeaters or _is_owed_the_model(played, member)]
 
@@ -126,7 +152,7 @@ def _summed_exact_gradients(played: Played) -> bool:
 def is_exact(played: Played) -> bool:
     """Whether the run must equal that of a single process."""
     schedule = played.schedule
-    if _has_partition(schedule) or schedule.slow_bits:
+    if _has_partition(schedule) or schedule.slow_bits or (schedule.has_shards and schedule.layout != "pool"):
         return False
     if schedule.method == ADAPTIVE:
         return _summed_exact_gradients(played)
@@ -142,10 +168,9 @@ def _finished_apart(played: Played, one: str, other: str) -> bool:
     """Whether they are on two sides of a partitioned pool that each hold the model, and finish before it heals."""
     cuts = [cut for cut in played.schedule.events if cut.kind == "partition" and played.schedule.layout == "pool"]
     last_steps = _last_steps(played)
-    ended = min(played.finishers[one].ended, played.finishers[other].ended)
     for cut in cuts:
-        sides = {member in cut.members for member, at in last_steps.items() if at > cut.at}
-        if len(sides) == 2 and (one in cut.members) != (other in cut.members) and cut.at < ended < cut.until:
+        sides = {member in cut.members for member, at in last_steps.items() if cut.at < at < cut.until + CONNECTING_S}
+        if len(sides) == 2 and (one in cut.members) != (other in cut.members):
             return True
     return False
 
@@ -201,13 +226,13 @@ def _shared_state(played: Played) -> Iterator[str]:
 
 def handed_over(played: Played) -> list[str]:
     """The members that have the final model although they did not take the last step."""
-    return [member for member in played.finishers if member not in _last_steps(played)]
+    return [member for member in together(played) if member not in _last_steps(played)]
 
 
 def _samples(played: Played) -> Iterator[str]:
     """The model has learnt from as many samples as its steps had, less those that it reports as drawn again."""
     schedule = played.schedule
-    total = schedule.steps * materials.BATCH
+    total = schedule.steps * schedule.batch
     again = max(played.finishers[member].outcome.again for member in together(played))
     if len(played.drawn) < total - again or max(played.drawn) >= total:
         yield f"samples: {len(played.drawn)} were read, up to number {max(played.drawn)}, of {total} less {again}"
@@ -230,10 +255,11 @@ def _marks_are_reliable(played: Played) -> bool:
 def _no_setback(played: Played) -> Iterator[str]:
     """The held-out loss falls from each evaluation to the next, unless the sides of a partition are averaged.
 
-    Where replicas stay `APART`, it is the loss of their mean, which a member that goes takes its part of.
+    Where replicas stay `APART`, it is the loss of their mean, which a member that goes takes its part of. A
+    faulty member's deltas count within their bounds.
     """
     schedule = played.schedule
-    if _has_partition(schedule):
+    if _has_partition(schedule) or schedule.defects:
         return
     launch = played.last_launch(schedule.anchor)
     missed = _missed_sparse_rounds(played)
@@ -276,6 +302,8 @@ def _time(played: Played) -> Iterator[str]:
         yield f"time: the last step is done at {last_step_at(played):.0f} s, and {member} allows {bound_s:.0f} s"
         return
     transfers_s = max(1, len(handed_over(played))) * materials.transfer_s(schedule)
+    if schedule.of_kind(*SLOW):  # one that returns measures it in both directions
+        transfers_s += 2 * BURST_BYTES[1] / materials.slow_path_bytes_per_s(schedule)
     for member in together(played):
         launch = played.finishers[member]
         returns_at = schedule.returns_at(member) or 0.0
@@ -316,9 +344,19 @@ def ingredients(played: Played) -> set[str]:
     schedule = played.schedule
     end = last_step_at(played)
     events = [event for event in schedule.events if event.at < end]
-    bound_member = allowed_s(schedule)[1]
+    choices = [event.fields for event in played.events_of("synchronisation")]
+    is_finished = schedule.layout != TIMING and played.ending is None
+    bound_member = allowed_s(schedule)[1] if is_finished else None
     found = {
-        f"{len(schedule.speeds)} members": True,
+        _size(len(schedule.speeds)): True,
+        "faulty minority": bool(schedule.defects),
+        "two faulty members": len(schedule.defects) > 1,
+        "faulty member set aside": bool(invariants.set_aside(played)),
+        "strides": any(sum(each["shares"].values()) > schedule.batch for each in choices),
+        "shards": bool(played.events_of("shards")),
+        "ended by the host": played.ending is not None,
+        "ended by a host that had left": played.ending is not None and played.ending.began == schedule.ended_at,
+        "finished apart": any(map(invariants.says_it_is_apart, played.finishers.values())),
         "weak host": schedule.has_weak_host,
         "staggered arrivals": sum(event.kind == "join" for event in events) > 1,
         "sleeping host": any(event.kind == "sleep" and schedule.host in event.members for event in events),
@@ -334,11 +372,17 @@ def ingredients(played: Played) -> set[str]:
         "owners of deltas": _has_owners(played),
         "outer momentum": schedule.method == ADAPTIVE
         and any(e.fields["mixing"].get("momentum") for e in played.events_of("synchronisation")),
-        "equal to one process": is_exact(played),
-        "time of a founder": not schedule.arrival(bound_member),
-        "time of a joiner": bool(schedule.arrival(bound_member)),
+        "equal to one process": is_finished and is_exact(played),
+        "time of a founder": is_finished and not schedule.arrival(bound_member),
+        "time of a joiner": is_finished and bool(schedule.arrival(bound_member)),
     }
     return {event.kind for event in events} | {name for name, occurred in found.items() if occurred}
+
+
+def _size(members: int) -> str:
+    if members <= 6:
+        return f"{members} members"
+    return "7 to 16 members" if members <= 16 else "17 to 31 members" if members < 32 else "32 members"
 
 
 def _has_owners(played: Played) -> bool:

@@ -2,31 +2,65 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
+from itertools import combinations, pairwise
 
 import torch
 
+from runtime.elastic import materials
+from runtime.elastic.large_groups import QUIET_S
 from runtime.elastic.playing import Launch, Played
-from runtime.elastic.schedules import AWAY, DETECTION_S, Event
+from runtime.elastic.schedules import AWAY, DETECTION_S, FOR_GOOD, SLOW, TIMING, Event
+from shoal.runtime.elastic.closing import FINISHED_APART, FINISHING_APART, NOTHING_TO_END
 from shoal.runtime.elastic.monitor import HICCUP_S
 
 MEETING_STEPS = 2.5
 """A member finishes its step before it joins others, and takes one more if a failure among them delays the ballot."""
 NOTICE_S = HICCUP_S + 2 * DETECTION_S
 """By then the members have agreed on what a cut means."""
+LEAST_PROGRESS = 0.5
+"""The share of a single process's fall in loss that a group with a faulty minority must reach."""
+LEAST_PACE = 0.75
+"""A large group's share of the speeds of all its members but one. Whole samples do not divide as their speeds do."""
+EPOCHS_PER_MEMBER = 2
+"""The most epochs after the last event, for each member."""
 
 
 def problems(played: Played) -> list[str]:
-    checks = _lasting_result, _no_repeated_work, _cheap_cuts, _true_notes
+    checks = (
+        *(_lasting_result, _admitted_differences, _no_repeated_work, _true_ending, _true_second_ending),
+        *(_bounded_weights, _lasting_suspicion),
+        *(_cheap_cuts, _cheap_slow_paths, _true_notes),
+        *(_settled_roles, _used_transfers, _held_shards),
+    )
     return [problem for check in checks for problem in check(played)]
 
 
+# ------------------------------------------------------------------------------------------- finished work is not lost
+
+
+def _are_equal(one: materials.Weights, other: materials.Weights) -> bool:
+    return all(torch.equal(one[name], other[name]) for name in one)
+
+
 def _lasting_result(played: Played) -> Iterator[str]:
-    """A model that a member has offered is the one that it ends with."""
+    """A model that a member has offered, or has finished with, is the one that it ends with."""
     for member, offered in played.announced.items():
-        final = played.exports.get(member, offered)
-        if not all(torch.equal(offered[name], final[name]) for name in offered):
+        if not _are_equal(offered, played.exports.get(member, offered)):
             yield f"result: the finished model of {member} has changed"
+
+
+def says_it_is_apart(launch: Launch) -> bool:
+    return any(note == FINISHED_APART or note.endswith(FINISHING_APART) for note in launch.notes)
+
+
+def _admitted_differences(played: Played) -> Iterator[str]:
+    """Of two members that finish with different models, one says so."""
+    silent = [member for member, launch in played.finishers.items() if not says_it_is_apart(launch)]
+    for one, other in combinations(silent, 2):
+        if not _are_equal(played.exports[one], played.exports[other]):
+            yield f"result: neither {one} nor {other} says that their models differ"
 
 
 def _peers_at(launch: Launch, time: float) -> list[str]:
@@ -41,48 +75,121 @@ def _were_connected(played: Played, one: Launch, other: Launch, since: float, un
     schedule = played.schedule
     if max(one.began, other.began) + schedule.redial_s > since or min(one.ended, other.ended) < until:
         return False
+    if any(event.at < until for launch in (one, other) for event in schedule.of(launch.member, *FOR_GOOD)):
+        return False
     events = [*schedule.of(one.member, *AWAY, "ctrl-c"), *schedule.of(other.member, *AWAY, "ctrl-c")]
     apart = [event for event in events if event.kind != "cut" or {*event.members} == {one.member, other.member}]
     return not any(event.at < until and since < event.until for event in apart)
 
 
+def _steps_of(played: Played, launch: Launch) -> list[tuple[float, int]]:
+    """When it has done which step."""
+    events = [e for e in played.events_of("step") if e.peer == launch.member and launch.began < e.at <= launch.ended]
+    return [(event.at, event.fields["step"]) for event in events]
+
+
 def _no_repeated_work(played: Played) -> Iterator[str]:
     """Nobody takes a step that a member outside its epoch has done, once they have had the time to meet."""
     schedule = played.schedule
-    events = played.events_of("step")
-    steps = [
-        (
-            launch,
-            [
-                (e.at, e.fields["step"])
-                for e in events
-                if e.peer == launch.member and launch.began < e.at <= launch.ended
-            ],
-        )
-        for launch in played.launches
-    ]
+    steps = [(launch, _steps_of(played, launch)) for launch in played.launches]
     for launch, own in steps:
+        peers = {at: _peers_at(launch, at) for at, _ in own}
         for other, others in steps:
             slowest = min(schedule.speeds[launch.member], schedule.speeds[other.member])
             meeting_s = DETECTION_S + MEETING_STEPS * schedule.step_s / slowest
             for at, step in own:
-                is_done = any(done >= step and then < at - meeting_s for then, done in others)
-                is_apart = other.member not in _peers_at(launch, at)
-                if is_done and is_apart and _were_connected(played, launch, other, at - meeting_s, at):
+                is_apart = other.member not in peers[at]
+                is_done = is_apart and any(done >= step and then < at - meeting_s for then, done in others)
+                if is_done and _were_connected(played, launch, other, at - meeting_s, at):
                     yield f"work: {launch.member} repeats step {step} at {at:.0f} s, although it reaches {other.member}"
                     break
 
 
-def _paths(played: Played, kind: str) -> list[Event]:
-    return [event for event in played.schedule.events if event.kind == kind]
+def _true_ending(played: Played) -> Iterator[str]:
+    """`shoal end` stops every member that it does not name as unreached, and names none that it could reach."""
+    schedule = played.schedule
+    anchor = played.last_launch(schedule.anchor)
+    if (host := played.ending) is None:
+        if anchor.ended > schedule.ended_at + _ending_s(played):
+            yield f"end: {schedule.anchor} runs until {anchor.ended:.0f} s"
+        return
+    for launch in played.launches:
+        if launch.member in host.outcome.unreached:
+            if _were_connected(played, host, launch, schedule.ended_at - _ending_s(played), host.ended):
+                yield f"end: {launch.member} is said not to answer"
+        elif any(at > host.ended + schedule.step_s for at, _ in _steps_of(played, launch)):
+            yield f"end: {launch.member} trains on after the end at {host.ended:.0f} s"
+    if host.ended > schedule.ended_at + _ending_s(played):
+        yield f"end: it takes until {host.ended:.0f} s"
+
+
+def _ending_s(played: Played) -> float:
+    """The time for a host to be called, for the slowest member's steps until they meet, and for a pool to save."""
+    schedule = played.schedule
+    saving_s = 0.0 if schedule.layout == TIMING else len(schedule.speeds) * materials.transfer_s(schedule)
+    return schedule.redial_s + NOTICE_S + MEETING_STEPS * schedule.step_s / min(schedule.speeds.values()) + saving_s
+
+
+def _true_second_ending(played: Played) -> Iterator[str]:
+    """A further `shoal end` warns of members that may train on only if the first has."""
+    if (again := played.second_ending) is None:
+        return
+    if again.error is not None or (NOTHING_TO_END in again.notes) == bool(played.ending.outcome.unreached):
+        yield f"end: after {played.ending.notes[-1]!r}, a second one says {again.error or again.notes!r}"
+
+
+# ------------------------------------------------------------------------------------------ a sound majority is obeyed
+
+
+def _bounded_weights(played: Played) -> Iterator[str]:
+    """The held-out loss is never above the untrained one, and falls by the end."""
+    schedule = played.schedule
+    if not schedule.defects:
+        return
+    untrained = materials.untrained_loss(schedule)
+    losses = {fields["step"]: fields["loss"] for fields in played.last_launch(schedule.anchor).fields("eval")}
+    highest_final = untrained - LEAST_PROGRESS * (untrained - materials.alone(schedule).loss)
+    for step, loss in losses.items():
+        if step and not loss <= (highest_final if step == schedule.steps else untrained):
+            yield f"bounds: the held-out loss is {loss:.4f} at step {step}, and {untrained:.4f} untrained"
+
+
+def set_aside(played: Played) -> dict[str, float]:
+    """Member → the first decision that names it as faulty."""
+    found: dict[str, float] = {}
+    for event in played.events_of("roles"):
+        for member, report in event.fields["reports"].items():
+            if report.get("faults", {}).get("is_set_aside"):
+                found.setdefault(member, event.at)
+    return found
+
+
+def _lasting_suspicion(played: Played) -> Iterator[str]:
+    """Only faulty members are set aside, and none of them trains with the anchor again before it is restarted."""
+    schedule = played.schedule
+    for note in sorted(_notes(played)):
+        if (named := re.match(r"(\S+) computes a loss of", note)) and named[1] not in schedule.faulty:
+            yield f"suspicion: {note}"
+    for member, since in set_aside(played).items():
+        if member not in schedule.faulty:
+            yield f"suspicion: {member} is sound, but is set aside at {since:.0f} s"
+        until = min(launch.ended for launch in played.launches if launch.member == member and launch.ended >= since)
+        for event in played.events_of("roles"):
+            roles = event.fields["roles"]
+            is_training = event.fields["step"] < schedule.steps and schedule.anchor in roles
+            if is_training and since <= event.at < until and roles.get(member) == "worker":
+                yield f"suspicion: {member} is set aside at {since:.0f} s, and trains again at {event.at:.0f} s"
+
+
+# ------------------------------------------------------------------------------------------ a path costs only a member
 
 
 def _notes(played: Played) -> set[str]:
-    return {fields["text"] for launch in played.launches for fields in launch.fields("note")}
+    return {note for launch in played.launches for note in launch.notes}
 
 
 def _names(note: str, path: Event) -> bool:
-    one, other = path.members
+    one, other = sorted(path.members)
     return note.startswith(
         (f"{one} cannot reach {other},", f"{other} cannot reach {one},", f"the path between {one} and {other} ")
     )
@@ -92,7 +199,7 @@ def _cheap_cuts(played: Played) -> Iterator[str]:
     """The anchor loses at most one end of a cut path, and a note names a path that stays cut."""
     schedule = played.schedule
     anchor = played.last_launch(schedule.anchor)
-    for cut in _paths(played, "cut"):
+    for cut in schedule.of_kind("cut"):
         settled_at = cut.at + NOTICE_S + max(schedule.host_step_s, 2 * schedule.step_s)
         is_whole = {*cut.members} <= {*_peers_at(anchor, cut.at)}
         if not is_whole or settled_at > min(cut.until, anchor.ended):
@@ -103,8 +210,67 @@ def _cheap_cuts(played: Played) -> Iterator[str]:
             yield f"path: no note names the cut between {' and '.join(cut.members)}"
 
 
+def _pace(played: Played) -> float:
+    """The job's steps per second just before the end, as a multiple of the fastest member's alone."""
+    schedule = played.schedule
+    steps = [(event.at, event.fields["step"]) for event in played.events_of("step") if event.at < schedule.ended_at]
+    first_done = {step: at for at, step in reversed(steps)}
+    recent = sorted((step, at) for step, at in first_done.items() if at > schedule.ended_at - QUIET_S)
+    if len(recent) < 2:
+        return 0.0
+    first, since = recent[0]
+    last, until = recent[-1]
+    return schedule.step_s * (last - first) / (until - since)
+
+
+def _cheap_slow_paths(played: Played) -> Iterator[str]:
+    """In a long run, the group goes at the pace of those present, or of all but one if a note names a slow path."""
+    schedule = played.schedule
+    if schedule.layout != TIMING:
+        return
+    speeds = {member: speed for member, speed in schedule.speeds.items() if schedule.returns_at(member) is not None}
+    paths = [path for path in schedule.of_kind(*SLOW) if {*path.members} <= speeds.keys()]
+    expected = sum(speeds.values()) - len(paths)
+    if (pace := _pace(played)) < LEAST_PACE * expected:
+        yield f"pace: the group is as fast as {pace:.1f} members, instead of {expected:g}"
+    for path in paths:
+        if not any(_names(note, path) for note in _notes(played)):
+            yield f"path: no note names the slow path between {' and '.join(path.members)}"
+
+
 def _true_notes(played: Played) -> Iterator[str]:
     """No other path is called slow."""
+    paths = played.schedule.of_kind(*SLOW)
     for note in sorted(_notes(played)):
-        if note.startswith("the path between") and not any(_names(note, path) for path in _paths(played, "slow path")):
+        if note.startswith("the path between") and not any(_names(note, path) for path in paths):
             yield f"path: {note}"
+
+
+# --------------------------------------------------------------------------------------------------------- roles settle
+
+
+def _settled_roles(played: Played) -> Iterator[str]:
+    """Few epochs follow the last event, and in a long run none begins shortly before the end."""
+    schedule = played.schedule
+    steady_at = max((event.until for event in schedule.events if event.kind != "shoal end"), default=0.0)
+    later = [event.at for event in played.events_of("roles") if steady_at < event.at < schedule.ended_at]
+    is_restless = schedule.layout == TIMING and any(at > schedule.ended_at - QUIET_S for at in later)
+    if is_restless or len(later) > EPOCHS_PER_MEMBER * len(schedule.speeds):
+        yield f"roles: {len(later)} epochs begin after the last event, the last at {later[-1]:.0f} s"
+
+
+def _used_transfers(played: Played) -> Iterator[str]:
+    """Nobody receives the model twice without having trained, unless something has happened in between."""
+    arrivals = [event for event in played.events_of("renewal") if event.fields["reason"] == "the model has arrived"]
+    for launch in played.launches:
+        times = [each.at for each in arrivals if each.peer == launch.member and launch.began < each.at <= launch.ended]
+        for first, second in pairwise(times):
+            has_trained = any(first < at < second for at, _ in _steps_of(played, launch))
+            failures = [event for event in played.schedule.events if event.kind not in ("join", "relaunch")]
+            if not has_trained and not any(e.at < second and first < e.until + NOTICE_S for e in failures):
+                yield f"roles: {launch.member} receives the model at {first:.0f} s and at {second:.0f} s, in vain"
+
+
+def _held_shards(played: Played) -> Iterator[str]:
+    for member, shard in sorted(played.unheld):
+        yield f"shards: {member} trains on shard {shard} without having it"

@@ -12,11 +12,13 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from runtime.elastic.schedules import ADAPTIVE, DETECTION_S, MIXINGS, STEP_S, Schedule
+from runtime.elastic import crowds
+from runtime.elastic.schedules import ADAPTIVE, BATCH, DETECTION_S, MIXINGS, STEP_S, TIMING, Schedule
 from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.data import Corpus
+from shoal.data.shards import Index
 from shoal.job import Job, load
 from shoal.planners import planning
 from shoal.runtime.export.export import FILE, export, newest
@@ -24,7 +26,6 @@ from shoal.runtime.worker import RunFolder, work
 from shoal.simulation.virtual.simulation import Simulation
 
 JOB_FILE = Path(__file__).with_name("job.toml")
-BATCH = 12
 FEATURES = 8
 CLASSES = 3
 HELD_OUT = 12
@@ -33,6 +34,10 @@ FAST_BYTES_PER_S = 1e5
 MARKS = "marks.weight"
 SAMPLE_FLOPS = 1e13
 """What a replica is charged for a sample, as with a published model. Members size their measurements by it."""
+SLOW_PATH = 1 / 20
+SLOWEST_PATH_BYTES_PER_S = 1000.0
+"""The share of an uplink that a slow path carries, and its least bandwidth. Reports and the bursts that measure a link
+do not shrink with the model, and would take minutes."""
 
 Weights = Mapping[str, Tensor]
 
@@ -110,10 +115,12 @@ class Alone:
 def _task(schedule: Schedule) -> tuple[str, ...]:
     """The overrides that decide what is learnt. The rate is so low that the loss falls until the end."""
     width, layers = (192, 1) if schedule.slow_bits else (16, 3) if schedule.layout == "pool" else (24, 1)
-    micro = BATCH // 3 if schedule.has_weak_host else BATCH // 2 if schedule.layout == "pool" else BATCH
+    batch = schedule.batch
+    micro = batch // 3 if schedule.has_weak_host else batch // 2 if schedule.layout == "pool" else batch
+    passes = 2 if schedule.has_shards else 1  # lost work is made up for with positions of the next pass
     overrides = [
-        f"model.args={{samples={schedule.steps * BATCH}, width={width}, layers={layers}}}",
-        f"batch={{size={BATCH}, micro={micro}}}",
+        f"model.args={{samples={passes * schedule.steps * batch}, width={width}, layers={layers}}}",
+        f"batch={{size={batch}, micro={micro}, adjustable={str(batch < BATCH).lower()}}}",
         f"optimizer.lr={2 / width / schedule.steps}",
         f"run.steps={schedule.steps}",
         f"run.eval_every={schedule.steps // 4}",
@@ -126,10 +133,14 @@ def _task(schedule: Schedule) -> tuple[str, ...]:
 
 
 def job_of(schedule: Schedule) -> Job:
+    if schedule.layout == TIMING:
+        return crowds.job_of(_crowd(schedule))
     if schedule.layout == "pool":
         method = (f'plan={{name="{schedule.method}", execution="graph"}}', 'memory.name="resident"')
     elif schedule.method == ADAPTIVE:
         method = (f'mixing={{name="{ADAPTIVE}", bucket="128 KiB"}}',)
+        method += (f"mixing.period={schedule.period}",) if schedule.period else ()
+        method += ("run.divergence_limit=0",) if schedule.defects else ()  # or a faulty member may end itself
     else:
         method = (MIXINGS[schedule.method], f"run.checkpoint_every={schedule.steps // 5}")
     return _job((*_task(schedule), *method))
@@ -140,8 +151,27 @@ def _job(overrides: tuple[str, ...]) -> Job:
     return load(JOB_FILE, overrides)
 
 
+def _crowd(schedule: Schedule) -> crowds.Crowd:
+    return crowds.Crowd(members=len(schedule.speeds), settings=(f"run.steps={schedule.steps}",))
+
+
+def index_of(schedule: Schedule) -> Index:
+    """The shards of one pass, which is the run."""
+    if schedule.layout == TIMING:
+        return Index.synthetic(blocks=100, shards=2, windows=schedule.steps * schedule.batch // 100, sequence=512)
+    return Index.synthetic(blocks=8, shards=2, windows=schedule.steps * schedule.batch // 8, sequence=4)
+
+
 def uplink_bytes_per_s(schedule: Schedule) -> float:
+    if schedule.layout == TIMING:
+        return crowds.UPLINK_BYTES_PER_S
     return schedule.slow_bits * alone(schedule).parameters / 8 / schedule.step_s or FAST_BYTES_PER_S
+
+
+def slow_path_bytes_per_s(schedule: Schedule) -> float:
+    """In a large group each path needs only its part of an uplink, and a slow one carries a quarter of that."""
+    share = min(SLOW_PATH, 0.25 / (len(schedule.speeds) - 1))
+    return max(SLOWEST_PATH_BYTES_PER_S, share * uplink_bytes_per_s(schedule))
 
 
 def transfer_s(schedule: Schedule) -> float:
@@ -150,6 +180,10 @@ def transfer_s(schedule: Schedule) -> float:
 
 
 def cluster_of(schedule: Schedule) -> Cluster:
+    if schedule.layout == TIMING:
+        cluster = crowds.cluster_of(_crowd(schedule), len(schedule.speeds))
+        devices = (replace(each, flops=schedule.speeds[each.name] * each.flops) for each in cluster.devices)
+        return replace(cluster, devices=tuple(devices))
     single = alone(schedule)
     return _cluster(schedule.speeds, single.flops, single.memory_bytes_per_s, uplink_bytes_per_s(schedule))
 
@@ -166,6 +200,8 @@ def _cluster(speeds: Mapping[str, float], flops: float, memory: float, uplink: f
 
 def plan_of(schedule: Schedule) -> Plan:
     """The host's plan for itself, with which a run begins."""
+    if schedule.layout == TIMING:
+        return crowds.plan_of(job_of(schedule))
     cluster = cluster_of(schedule)
     plan = planning.plan(job_of(schedule), replace(cluster, devices=(cluster.device(schedule.host),)))
     return _charged(plan) if schedule.layout == "replicas" else plan
@@ -186,13 +222,17 @@ def alone(schedule: Schedule) -> Alone:
     return _alone(_task(schedule), schedule.layout)
 
 
+def untrained_loss(schedule: Schedule) -> float:
+    return _alone((*_task(schedule), "optimizer.lr=1e-20", "run.steps=4"), schedule.layout).loss
+
+
 @cache
 def _alone(task: tuple[str, ...], layout: str) -> Alone:
     job = _job(task)
     plan = planning.plan(job, _cluster({"a": 1.0}, 1e6, 1e8, FAST_BYTES_PER_S))
     plan = _charged(plan) if layout == "replicas" else plan
     parameters = sum(piece.numel for spec in plan.blocks for piece in spec.slices)
-    flops = round(BATCH * (plan.costs.forward_flops + plan.costs.backward_flops) / STEP_S[layout], -2)
+    flops = round(job.batch.size * (plan.costs.forward_flops + plan.costs.backward_flops) / STEP_S[layout], -2)
     memory = 1000.0 * parameters if layout == "replicas" else 100 * flops  # an update takes under 1 % of a step
     simulation = Simulation(_cluster({"a": 1.0}, flops, memory, FAST_BYTES_PER_S), seed=job.run.seed)
     with TemporaryDirectory() as root:

@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import permutations
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
-from runtime.elastic import materials
-from runtime.elastic.schedules import SLOW_PATH, SLOWEST_PATH_BYTES_PER_S, Event, Schedule
+import pytest
+
+from runtime.elastic import materials, test_faulty_members
+from runtime.elastic.schedules import MOST_STRIDE, TIMING, Event, Schedule
 from shoal.core.world import World
 from shoal.runtime.elastic import controller
+from shoal.runtime.step.trainer import Trainer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Fault, Freeze, Partition, Router, Strain
+from shoal.simulation.virtual.shard_cache import VirtualShardCache
 from shoal.simulation.virtual.simulation import Simulation
+from shoal.simulation.virtual.wire import Wire
+from shoal.transport.peering.lobby import LAST_WORD_S
 from shoal.utils import trace
 
 PATIENCE = 3
@@ -43,6 +49,10 @@ class Launch:
     def fields(self, kind: str) -> list[dict[str, Any]]:
         return [report.fields for _, report in self.reports if report.kind == kind]
 
+    @property
+    def notes(self) -> list[str]:
+        return [fields["text"] for fields in self.fields("note")]
+
 
 @dataclass
 class Played:
@@ -53,6 +63,8 @@ class Played:
         drawn: the training samples that any member has read.
         epochs: the highest number of a membership epoch.
         announced: member → what it exported when it first said that it keeps or serves the final model.
+        unheld: the members that have trained on a shard without having it, and that shard.
+        second_ending: what became of a further `shoal end`, after the first had ended the run.
     """
 
     schedule: Schedule
@@ -63,6 +75,14 @@ class Played:
     drawn: frozenset[int] = frozenset()
     epochs: int = 0
     announced: dict[str, materials.Weights] = field(default_factory=dict)
+    unheld: set[tuple[str, int]] = field(default_factory=set)
+    second_ending: Launch | None = None
+
+    @property
+    def ending(self) -> Launch | None:
+        """The launch of the host that says that it has ended the run."""
+        launch = self.last_launch(self.schedule.host)
+        return launch if launch.outcome is not None and launch.outcome.ended_by else None
 
     @property
     def finishers(self) -> dict[str, Launch]:
@@ -88,22 +108,109 @@ class NoPrompts:
 
 
 def play(schedule: Schedule, root: Path) -> Played:
-    job = materials.job_of(schedule)
-    plan = materials.plan_of(schedule)
-    cluster = materials.cluster_of(schedule)
+    needed_s = _needed_s(schedule)
+    played = Played(schedule, root, 2 * needed_s)
+    members = _Members(played)
+    limits = [Crash(member, at=played.limit_s) for member in schedule.speeds]
+    simulation = members.simulation([*faults_of(schedule), *limits])
+    materials.TRAINING_SET.drawn.clear()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(controller, "MEMBERS_WAIT_S", needed_s)
+        members.prepare(patch)
+        results = simulation.run(members.program, peers=schedule.founders, return_exceptions=True)
+    played.drawn = frozenset(materials.TRAINING_SET.drawn)
+    played.events = sorted((e for each in simulation.traces.values() for e in each.events), key=lambda e: e.at)
+    for member, result in results.items():
+        launch = played.last_launch(member)
+        if isinstance(result, Exception) and "crashed as planned" not in str(result):
+            launch.error = result  # a background task may have raised it
+    if played.ending is not None and schedule.layout != TIMING:
+        played.second_ending = _end_again(played)
+    return played
+
+
+def _end_again(played: Played) -> Launch:
+    """The host's user types `shoal end` once more, when nobody is left."""
+    host = played.schedule.host
+    events = tuple(replace(event, at=0.0) for event in played.schedule.of_kind("expulsion", "shoal end"))
+    again = Played(replace(played.schedule, events=events), played.root, played.limit_s)
+    members = _Members(again)
+    members.simulation([Crash(host, at=played.limit_s)]).run(members.program, peers=[host], return_exceptions=True)
+    return again.launches[0]
+
+
+def _keep_s(schedule: Schedule) -> float:
+    return (schedule.returns_at(schedule.host) or 0.0) + schedule.host_step_s + schedule.step_s
+
+
+def _needed_s(schedule: Schedule) -> float:
     last_event = max((event.until for event in schedule.events), default=0.0)
+    if schedule.layout == TIMING:
+        return last_event
     alone_s = materials.alone(schedule).seconds / schedule.speeds[schedule.anchor]
     transfers_s = len(schedule.speeds) * materials.transfer_s(schedule)
-    keep_s = (schedule.returns_at(schedule.host) or 0.0) + schedule.host_step_s + schedule.step_s
-    needed_s = last_event + keep_s + PATIENCE * (alone_s + schedule.host_step_s + transfers_s)
-    played = Played(schedule, root, 2 * needed_s)
+    return last_event + _keep_s(schedule) + PATIENCE * (alone_s + schedule.host_step_s + transfers_s)
 
-    async def program(world: World) -> None:
+
+class _Members:
+    """The program of every member, and its shards."""
+
+    def __init__(self, played: Played) -> None:
+        schedule = played.schedule
+        self._played = played
+        self._schedule = schedule
+        self._job = materials.job_of(schedule)
+        self._plan = materials.plan_of(schedule)
+        self._cluster = materials.cluster_of(schedule)
+        self._is_numeric = schedule.layout != TIMING
+        self._shards: dict[str, VirtualShardCache] = {}
+        if schedule.has_shards:
+            index = materials.index_of(schedule)
+            origins = schedule.host, schedule.anchor
+            self._shards = {member: VirtualShardCache(index, is_origin=member in origins) for member in schedule.speeds}
+
+    def simulation(self, faults: Sequence[Fault]) -> Simulation:
+        timing = {"numeric": False, "span_limit": 0, "wire": Wire(self._job.run.peer_deadline)}
+        return Simulation(
+            self._cluster,
+            WorldSettings.of(self._job),
+            faults=faults,
+            open=True,
+            network_seed=self._schedule.seed,
+            **({} if self._is_numeric else timing),
+        )
+
+    def prepare(self, patch: pytest.MonkeyPatch) -> None:
+        """Break the faulty members, and watch the shards. So short a run would repay neither strides nor deltas."""
+        schedule = self._schedule
+        for defect in schedule.defects:
+            test_faulty_members.Fault(defect.member, defect.part, defect.times, defect.noise).inject(patch)
+        if schedule.period:
+            patch.setattr("shoal.mixing.prices.steps_per_exact_step", lambda options, **settings: 1.0)
+            patch.setattr("shoal.runtime.elastic.replicas.rules.MOST_STRIDE", MOST_STRIDE)
+        if schedule.has_shards and schedule.layout != "pool":
+            patch.setattr(Trainer, "step", self._watching_shards(Trainer.step))
+
+    def _watching_shards(self, step: Callable[[Trainer, int], Any]) -> Callable[[Trainer, int], Any]:
+        def watched(trainer: Trainer, t: int) -> Any:
+            me = trainer.world.me
+            cache = self._shards[me]
+            positions = [position for span in trainer.drawn.spans(t, me) for position in range(*span)]
+            blocks = {cache.index.block_at(self._job.run.seed, position) for position in positions}
+            self._played.unheld |= {(me, shard) for block in blocks for shard in block.shards if not cache.has(shard)}
+            return step(trainer, t)
+
+        return watched
+
+    async def program(self, world: World) -> None:
+        played = self._played
+        schedule = self._schedule
         me = world.me
         launch = Launch(me, world.now())
         played.launches.append(launch)
         serves = me == schedule.anchor and schedule.latecomer is not None
-        stops = [event.at for event in schedule.of(me, "ctrl-c") if event.at >= launch.began]
+        stops = [event.at for event in schedule.of(me, "ctrl-c", "expulsion") if event.at >= launch.began]
+        ended_at = schedule.ended_at if me == schedule.host else math.inf
 
         def should_stop() -> bool:
             if serves:
@@ -113,17 +220,18 @@ def play(schedule: Schedule, root: Path) -> Played:
 
         def tell(report: Report) -> None:
             launch.reports.append((world.now(), report))
-            if report.kind == "serving" and me not in played.announced and schedule.layout == "replicas":
-                played.announced[me] = materials.exported(job, root / me)
+            if report.kind == "serving" and me not in played.announced:
+                played.announced[me] = materials.exported(self._job, played.root / me)
 
         try:
             launch.outcome = await work(
                 world,
-                job,
-                plan,
-                folder=RunFolder(root / me).make(),
+                self._job,
+                self._plan,
+                folder=RunFolder(played.root / me).make() if self._is_numeric else None,
                 resume=True,
-                cluster=cluster,
+                cluster=self._cluster,
+                shards=self._shards.get(me),
                 tell=tell,
                 should_stop=should_stop,
                 serve=serves,
@@ -131,7 +239,9 @@ def play(schedule: Schedule, root: Path) -> Played:
                 local_workers=(me,),
                 drops_steps=True,
                 is_host=me == schedule.host,
-                keep_s=keep_s,
+                keep_s=_keep_s(schedule),
+                ends_run=lambda: world.now() >= ended_at,
+                is_expelled=lambda peer: any(event.at <= world.now() for event in schedule.of(peer, "expulsion")),
             )
         except Exception as error:
             launch.error = error
@@ -140,23 +250,15 @@ def play(schedule: Schedule, root: Path) -> Played:
             launch.ended = world.now()
             played.epochs = max(played.epochs, world.members.epoch)
 
+
+def faults_of(schedule: Schedule) -> list[Fault]:
+    """What the simulator makes of the events, the routers and the jitter."""
     faults = [fault for event in schedule.events for fault in _faults(schedule, event)]
     if schedule.redial_s:
         faults += [Router(member, schedule.redial_s) for member in schedule.speeds if member != schedule.host]
-    faults += [Crash(member, at=played.limit_s) for member in schedule.speeds]
     if schedule.jitter_s:
         faults.append(Delay(schedule.jitter_s, schedule.seed))
-    simulation = Simulation(cluster, WorldSettings.of(job), faults=faults, open=True, network_seed=schedule.seed)
-    materials.TRAINING_SET.drawn.clear()
-    with mock.patch.object(controller, "MEMBERS_WAIT_S", needed_s):
-        results = simulation.run(program, peers=schedule.founders, return_exceptions=True)
-    played.drawn = frozenset(materials.TRAINING_SET.drawn)
-    played.events = sorted((e for each in simulation.traces.values() for e in each.events), key=lambda e: e.at)
-    for member, result in results.items():
-        launch = played.last_launch(member)
-        if isinstance(result, Exception) and "crashed as planned" not in str(result):
-            launch.error = result  # a background task may have raised it
-    return played
+    return faults
 
 
 def _faults(schedule: Schedule, event: Event) -> list[Fault]:
@@ -167,9 +269,10 @@ def _faults(schedule: Schedule, event: Event) -> list[Fault]:
             return [Arrive(member, event.at, resumes=bool(schedule.redial_s) and member == schedule.host)]
         case "cut":
             return [Partition((), event.at, event.seconds, links=path)]
-        case "slow path":
-            bandwidth = max(SLOWEST_PATH_BYTES_PER_S, SLOW_PATH * materials.uplink_bytes_per_s(schedule))
-            return [Strain(links=path, at=event.at, seconds=math.inf, bandwidth=bandwidth)]
+        case "slow path" | "slow direction":
+            links = path if event.kind == "slow path" else frozenset({event.members})
+            bandwidth = materials.slow_path_bytes_per_s(schedule)
+            return [Strain(links=links, at=event.at, seconds=math.inf, bandwidth=bandwidth)]
         case "crash" | "power-cut":
             return [Crash(member, at=event.at, silent=event.kind == "power-cut")]
         case "partition":
@@ -179,5 +282,11 @@ def _faults(schedule: Schedule, event: Event) -> list[Fault]:
             return [Freeze(member, event.at, event.seconds), apart]
         case "sleep" | "lapses":
             return [Freeze(member, event.at + k * event.period_s, event.seconds) for k in range(event.count)]
+        case "exile":
+            return [Partition((event.members,), event.at, math.inf)]
+        case "expulsion":  # it is told, and the others then refuse its connections
+            return [Partition((event.members,), event.at + LAST_WORD_S, math.inf)]
+        case "shoal end":  # a host that still runs polls for it
+            return [Arrive(member, event.at, resumes=True)]
         case "ctrl-c":  # the member polls for it
             return []

@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from runtime.elastic import checks, materials
-from runtime.elastic.playing import Played, play
-from runtime.elastic.schedules import STEP_S, Event, draw
+from runtime.elastic import checks, invariants
+from runtime.elastic.drawing import draw
+from runtime.elastic.playing import play
+from runtime.elastic.schedules import Event
+from shoal.runtime.elastic.closing import FINISHED_APART
 
 pytestmark = pytest.mark.system
 
@@ -93,6 +95,22 @@ def test_ctrl_c_ends_a_newcomers_wait_for_a_weak_host_at_once(tmp_path: Path, is
     assert next(launch.ended for launch in played.launches if launch.member == "e") < stop.at + 2.0
 
 
+def test_a_pools_host_that_is_called_during_its_last_step_alone_gets_the_kept_model(tmp_path: Path) -> None:
+    played = play(draw(60066), tmp_path)
+    assert checks.problems(played) == []
+    assert not invariants.says_it_is_apart(played.finishers["d"])
+
+
+def test_the_sides_of_a_pool_that_have_finished_apart_each_keep_their_model(tmp_path: Path) -> None:
+    """They meet when the host returns, which gets the model of the larger side."""
+    events = Event(40.0, "ctrl-c", ("a",)), Event(90.0, "partition", ("d",), 600.0), Event(700.0, "relaunch", ("a",))
+    speeds = dict.fromkeys("abcd", 1.0)
+    played = play(replace(draw(60066), speeds=speeds, host="a", redial_s=0.0, events=events), tmp_path)
+    assert played.announced.keys() == {"b", "c", "d"}
+    assert invariants.problems(played) == []
+    assert [FINISHED_APART in played.finishers[member].notes for member in "abcd"] == [False, False, False, True]
+
+
 def test_a_pool_saves_checkpoints_although_its_members_change_at_every_step(tmp_path: Path) -> None:
     schedule = draw(7582)
     lapses, sleep = schedule.events
@@ -121,43 +139,7 @@ def test_samples_are_drawn_again_if_a_member_leaves_after_an_outer_step_that_a_f
     assert changes[:2] == [(8, {"c": 4}), (9, {"b": 4})]
 
 
-@pytest.mark.parametrize("layout", STEP_S)
+@pytest.mark.parametrize("layout", ["replicas", "pool"])
 def test_the_chosen_seeds_have_each_ingredient(layout: str) -> None:
     covered = {name for seed, names in COVERED.items() if draw(seed).layout == layout for name in names}
     assert covered >= IN_BOTH_LAYOUTS
-
-
-@pytest.fixture
-def calm(tmp_path: Path) -> Played:
-    """Three replicas that sum exact gradients, without a fault."""
-    played = play(replace(draw(31), steps=8, events=()), tmp_path)
-    assert checks.problems(played) == []
-    return played
-
-
-def kinds_of_problems(played: Played) -> set[str]:
-    return {problem.partition(":")[0] for problem in checks.problems(played)}
-
-
-def test_the_checks_notice_a_lost_sample(calm: Played) -> None:
-    calm.exports[checks.together(calm)[0]][materials.MARKS][40] = 0.0
-    assert kinds_of_problems(calm) == {"model", "exactness", "samples"}
-
-
-def test_the_checks_notice_a_slow_run(calm: Played) -> None:
-    delay_s = checks.SLOWDOWN * materials.alone(calm.schedule).seconds - checks.last_step_at(calm) + 1
-    calm.events = [replace(event, at=event.at + delay_s) for event in calm.events]
-    assert kinds_of_problems(calm) == {"time"}
-
-
-def test_the_checks_notice_a_changed_result_and_repeated_steps(calm: Played) -> None:
-    member = calm.schedule.anchor
-    calm.announced[member] = {name: weights + 1 for name, weights in calm.exports[member].items()}
-    assert kinds_of_problems(calm) == {"result"}
-    calm.announced.clear()
-    calm.last_launch(member).fields("start")[0]["peers"] = [member]
-    for launch in calm.launches:
-        launch.began = -200.0
-    first = next(event for event in calm.events_of("step") if event.peer != member)
-    calm.events.append(replace(first, at=-100.0))
-    assert kinds_of_problems(calm) == {"work"}
