@@ -263,6 +263,8 @@ def _no_setback(played: Played) -> Iterator[str]:
         return
     launch = played.last_launch(schedule.anchor)
     missed = _missed_sparse_rounds(played)
+    if is_exact(played):  # its last loss is compared with a single process's, which may rise a little
+        missed.add(schedule.steps)
     losses = {fields["step"]: fields["loss"] for fields in launch.fields("eval") if fields["step"] not in missed}
     departures = [fields["step"] for fields in launch.fields("members") if fields["left"] and schedule.method in APART]
     for (before, low), (after, high) in pairwise(sorted(losses.items())):
