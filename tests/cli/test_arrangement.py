@@ -91,7 +91,7 @@ def decided(*overrides, **options):
         pytest.param([5], {"main_bytes": 2e6}, "nf4", None, "more main memory, `--set", id="no main memory"),
         pytest.param([3], {}, "nf4", None, "in nf4 they stream from main memory", id="even nf4 streams"),
         pytest.param([5], {"kind": "mps"}, "nf4", None, "in nf4 they fit", id="shared memory"),
-        pytest.param([6, 6], {"main_bytes": 4e6}, None, "op-fence", "divided among the GPUs", id="stages"),
+        pytest.param([6, 6], {"main_bytes": 4e6}, "nf4", None, "in nf4 they fit", id="replicas before stages"),
         pytest.param([0.01], {}, "published", None, "only a pool", id="nothing fits"),
     ],
 )
@@ -100,6 +100,17 @@ def test_weights_stay_on_the_gpu_in_nf4_if_they_must(machine, megabytes, gpu, fr
     decision = decided(shares_data=True)
     assert decision[:2] == (frozen, planner)
     assert reason in decision[2]
+
+
+def test_a_model_is_split_only_if_no_card_holds_it_and_a_host_would_rather_stream(machine):
+    exact = f"{FROZEN}=published"
+    machine(6, 6, main_bytes=4e6)
+    for hosted in (False, True):
+        _, planner, reason = decided(exact, shares_data=hosted)
+        assert planner == "op-fence"
+        assert "divided among the GPUs" in reason
+    machine(6, 6, model="fast")
+    assert decided(exact, shares_data=True)[1] is None
 
 
 @pytest.mark.parametrize("installed", [False, True])

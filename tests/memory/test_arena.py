@@ -144,7 +144,7 @@ def test_a_refusal_of_cuda_does_not_fail_the_next_launch(monkeypatch):
     monkeypatch.setattr(torch.cuda, "cudart", lambda: SimpleNamespace(cudaHostRegister=register))
     monkeypatch.setattr(torch.cuda, "check_error", check)
     monkeypatch.setattr(torch, "ones", lambda *_, device: check(errors.pop()))
-    card = SimpleNamespace(device=torch.device("cuda", 0), select=lambda: None)
+    card = SimpleNamespace(device=torch.device("cuda", 0), select=lambda: None, _backend=torch.cuda)
     with pytest.raises(RuntimeError, match="out of memory"):
         Gpu.lock(card, torch.zeros(8))
     assert errors == []

@@ -15,16 +15,18 @@ import torch
 
 from shoal import cluster as clusters
 from shoal.analysis.doctor.devices import _gpu
+from shoal.cluster.cards import find_card
 from shoal.core.streaming import refusal
 from shoal.errors import Notice, UserError
 from shoal.job import Job
+from shoal.launcher.internal.resources import check_device
 from shoal.launcher.spec import ResourceOptions
 from shoal.launcher.startup import restrict_devices
 from shoal.memory._place import Host
-from shoal.runtime.preparation.devices import check_devices, torch_device, warn_of_unusable_gpus
+from shoal.runtime.preparation.devices import check_devices, keep_to_named_gpus, torch_device, warn_of_unusable_gpus
 from shoal.runtime.preparation.precision import check_precision
 from shoal.runtime.preparation.resources import Resources
-from shoal.runtime.preparation.slots import cluster_for, on_this_machine
+from shoal.runtime.preparation.slots import cluster_for, here, on_this_machine
 from shoal.runtime.processes.messages import failure
 from shoal.utils import devices
 from shoal.utils.gpu import Gpu, limit_memory, trim_cache
@@ -137,6 +139,69 @@ def test_apples_gpu_has_no_float64_and_no_memory_to_offload_to(
     assert "frees nothing" in str(refusal(Job(), "window", "mps")) and refusal(Job(), "resident", "mps") is None
 
 
+@pytest.mark.parametrize(("main_bytes", "free_bytes"), [(8 * 2**30, 1.7e9), (16 * 2**30, 3e9), (32 * 2**30, 9e9)])
+def test_a_mac_plans_for_half_of_its_memory_or_more(
+    install: Install, monkeypatch: pytest.MonkeyPatch, main_bytes: float, free_bytes: float
+) -> None:
+    install("mps", None)
+    recommended_bytes = 0.75 * main_bytes
+    watermarks = []
+
+    def start_allocator() -> float:
+        watermarks.append(float(os.environ["PYTORCH_MPS_LOW_WATERMARK_RATIO"]) * recommended_bytes)
+        return recommended_bytes
+
+    monkeypatch.setattr(torch.mps, "recommended_max_memory", start_allocator)
+    monkeypatch.setattr("shoal.utils.cgroups.memory_bytes", lambda: main_bytes)
+    monkeypatch.setattr("shoal.utils.cgroups.free_memory_bytes", lambda: free_bytes)
+    planned = []
+    for limit in ("", 0.72 * main_bytes, 2 * main_bytes, 2e9):
+        os.environ.clear()
+        os.environ[devices.MEMORY_LIMIT] = str(limit)
+        (gpu,) = devices.gpus()
+        planned.append(devices.with_free_memory.__wrapped__(gpu).memory_bytes)
+        assert 0 < watermarks[-1] <= devices.allowed_bytes(gpu, planned[-1]) - 2**29
+    assert main_bytes / 2 <= planned[0] < planned[1] < planned[2] < recommended_bytes
+
+
+def test_several_gpus_can_be_chosen(install: Install) -> None:
+    install("cuda", nvidia("a", 8, 6), nvidia("b", 8, 6))
+    assert not devices.are_gpus_listed()
+    os.environ["CUDA_VISIBLE_DEVICES"] = "3,5,7"
+    devices.use_only("cuda:2,0", key="--device")
+    assert os.environ["CUDA_VISIBLE_DEVICES"] == "3,7"
+    assert devices.are_gpus_listed()
+    assert len(devices.gpus()) == 2
+    with pytest.raises(UserError, match="no such GPU"):
+        check_device(ResourceOptions(device="cuda:0,1,2"))
+    with pytest.raises(UserError, match="uses one device"):
+        devices.parse_device("cuda:0,1", key="--device")
+
+
+def test_unlisted_cards_are_rated_by_their_multiprocessors(install: Install) -> None:
+    small = nvidia("GTX 1650", 7, 5)
+    small.multi_processor_count = 14
+    server = nvidia("A100", 8, 0)
+    server.multi_processor_count = 108
+    server.clock_rate = 1_410_000
+    install("cuda", small, nvidia("NVIDIA GeForce RTX 3060", 8, 6), server)
+    speeds = [device.flops for device in cluster_for(on_this_machine()).devices]
+    assert speeds[1] == find_card("3060").flops
+    assert 3 * speeds[0] < speeds[1] < speeds[2] / 3
+
+
+def test_a_worker_takes_the_card_that_its_cluster_names(install: Install, tmp_path: Path) -> None:
+    install("cuda", nvidia("a", 8, 6), nvidia("b", 8, 6), nvidia("c", 8, 6))
+    (tmp_path / "cluster.toml").write_text(clusters.dump(here(["one", "two"], ["b", "c"])))
+    cluster = clusters.load(tmp_path / "cluster.toml")
+    keep_to_named_gpus(cluster)
+    assert [gpu.name for gpu in devices.gpus()] == ["b", "c"]
+    assert [torch_device(cluster, peer).index for peer in ("one", "two")] == [1, 2]
+    os.environ.clear()
+    install("cuda", nvidia("new", 8, 6), nvidia("b", 8, 6))
+    assert [torch_device(cluster, peer).index for peer in ("one", "two")] == [0, 1]
+
+
 def test_one_device_can_be_chosen(install: Install) -> None:
     arc = SimpleNamespace(name="Arc", total_memory=16e9, has_bfloat16_conversions=True, has_fp64=False)
     install("xpu", arc, arc)
@@ -147,7 +212,7 @@ def test_one_device_can_be_chosen(install: Install) -> None:
     os.environ["CUDA_VISIBLE_DEVICES"] = "3,5"
     devices.use_only("cuda:1", key="--device")
     assert (os.environ["CUDA_VISIBLE_DEVICES"], os.environ[devices.CHOICE]) == ("5", "cuda")
-    for wrong in ("", "tpu", "cpu:0", "cuda:", "cuda:-1", "CUDA"):
+    for wrong in ("", "tpu", "cpu:0", "cuda:", "cuda:-1", "cuda:0,", "CUDA"):
         with pytest.raises(UserError, match="--device: no such device"):
             devices.use_only(wrong, key="--device")
 
@@ -228,6 +293,7 @@ def test_a_mac_keeps_within_its_free_memory(install: Install, monkeypatch: pytes
     install("mps", None)
     for name in ("set_per_process_memory_fraction", "driver_allocated_memory", "empty_cache"):
         monkeypatch.setattr(torch.mps, name, create_autospec(getattr(torch.mps, name)))
+    monkeypatch.setattr("shoal.utils.cgroups.memory_bytes", lambda: 8e9)
     monkeypatch.setattr("shoal.utils.cgroups.free_memory_bytes", lambda: 6e9)
     monkeypatch.setattr("shoal.utils.gpu._cache_limits", {})
     assert 5.5e9 < devices.with_free_memory(devices.gpus()[0]).memory_bytes < 6e9

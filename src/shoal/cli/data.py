@@ -57,7 +57,7 @@ def data(
         from shoal.core.loading import with_steps
         from shoal.data.accounting import accounting_of
         from shoal.job import published
-        from shoal.runtime.preparation.prepare import located
+        from shoal.runtime.preparation.checked_plans import located
 
     with waiting("reading the model's configuration", silent=as_json):
         loaded = _job(job, files or [], overrides or [])

@@ -83,7 +83,7 @@ Memory = Annotated[
     typer.Option(
         "--memory",
         metavar="SIZE",
-        help='Memory per worker, launcher included, such as "6 GB" (default: all that is free).',
+        help='Memory per worker, launcher included, such as "6 GB" (default: what is free; on a Mac, half or more).',
     ),
 ]
 Runs = Annotated[Path, typer.Option("--runs", help="Folder that stores runs.", autocompletion=complete_run)]
@@ -102,7 +102,10 @@ Threads = Annotated[
 ]
 Device = Annotated[
     str | None,
-    typer.Option("--device", help='"cpu", "cuda", "cuda:1", "mps" or "xpu" (default: all GPUs, else the CPU).'),
+    typer.Option(
+        "--device",
+        help='"cpu", "cuda", "cuda:1", "cuda:0,2", "mps" or "xpu" (default: the GPUs that help, else the CPU).',
+    ),
 ]
 Name = Annotated[
     str | None,

@@ -159,7 +159,7 @@ def _make(before: Job, cluster: Cluster, *, rehearse: bool, tell: Tell) -> _Plan
     from shoal.analysis.predict.planners import fitted, predicted
     from shoal.analysis.predict.policy import chooses_placement, joint_comparison
     from shoal.job import AUTO
-    from shoal.runtime.preparation.prepare import located
+    from shoal.runtime.preparation.checked_plans import located
 
     def planned(job: Job) -> Plan:
         return located(job, lambda: predicted(job, cluster, rehearse=rehearse))

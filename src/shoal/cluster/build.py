@@ -203,6 +203,7 @@ def _device(name: str, host: str, table: DeviceTable) -> Device:
         below_bytes=float(table.below or 0),
         below_bandwidth_bytes_per_s=table.below_bandwidth or 0.0,
         pass_time_s=table.pass_time,
+        gpu=table.gpu or "",
     )
 
 

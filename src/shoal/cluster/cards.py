@@ -95,6 +95,13 @@ def find_card(name: str) -> Card | None:
     return next((card for card in CARDS if _key(card.name) == _key(name)), None)
 
 
+def with_speeds_of(gpu: GpuInfo, device: Device) -> Device:
+    """`device` with the published speeds of `gpu`, or else with the speed that its multiprocessors suggest."""
+    if (card := find_card(gpu.model)) is not None:
+        return card.device(device)
+    return replace(device, flops=ATTAINED * gpu.peak_flops) if gpu.peak_flops else device
+
+
 def named_card(name: str, *, key: str) -> Card:
     """As `find_card`.
 

@@ -34,7 +34,8 @@ class Device:
     selects the default for the device's kind.
 
     `pass_time_s` is the least time of one forward and backward pass of the whole model. A CUDA device is assumed to
-    have bitsandbytes, unless it `lacks_bitsandbytes`, which a cluster file cannot say.
+    have bitsandbytes, unless it `lacks_bitsandbytes`, which a cluster file cannot say. `gpu` is the `GpuInfo.name` of
+    its card; without one, the devices of a machine take its GPUs in order.
     """
 
     name: str
@@ -48,6 +49,7 @@ class Device:
     below_bandwidth_bytes_per_s: float = 0.0
     pass_time_s: float = 0.0
     lacks_bitsandbytes: bool = False
+    gpu: str = ""
 
     def __post_init__(self) -> None:
         times, bandwidth = BELOW.get(self.kind, OTHER_BELOW)

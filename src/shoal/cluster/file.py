@@ -162,6 +162,12 @@ class DeviceTable(_Table):
     kind: Annotated[Kind, WrapValidator(_kind)] = Field(
         default="cpu", description='The torch device type: "cuda" is NVIDIA or AMD, "mps" Apple, and "xpu" Intel.'
     )
+    gpu: str | None = Field(
+        default=None,
+        examples=["5c1e7a52-8d0b-4f6e-9a31-27b4c0d9e6f8"],
+        description="The UUID of its card, which a run notes if it chooses among a machine's GPUs. Unless all devices"
+        " name different cards of this machine, they take its GPUs in order.",
+    )
     speed: FlopsPerS = Field(
         gt=0,
         examples=["10 TFLOP/s"],

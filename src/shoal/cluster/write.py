@@ -147,6 +147,7 @@ def _device(device: Device) -> dict[str, Any]:
         "name": device.name,
         "host": device.host,
         "kind": device.kind,
+        **({"gpu": device.gpu} if device.gpu else {}),
         "speed": FLOPS.write(device.flops),
         **({"pass_time": SECONDS.write(device.pass_time_s)} if device.pass_time_s else {}),
         "memory": BYTES.write(round(device.memory_bytes)),

@@ -214,6 +214,31 @@ class Prediction:
         return {"step_s": self.step_s, "source": self.source, "loads": loads}
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemorySettings:
+    """How one worker fits the whole model into its device. Fields as in `Plan`, `Segment` and `Costs`."""
+
+    micro: int
+    recompute: bool
+    memory: str | Mapping[str, Any]
+    pages: tuple[Page, ...]
+    row_tokens: int
+    memory_bytes: float
+
+    @classmethod
+    def of(cls, plan: Plan, peer: str, micro: int) -> MemorySettings:
+        """Those of `peer` in a data-parallel `plan`, with this micro-batch size."""
+        (segment,) = plan.route_of(peer).segments
+        return cls(
+            micro=micro,
+            recompute=segment.recompute,
+            memory=segment.memory,
+            pages=segment.pages,
+            row_tokens=segment.row_tokens,
+            memory_bytes=plan.costs.memory_of(peer),
+        )
+
+
 @dataclass(frozen=True, kw_only=True)
 class Plan:
     """Everything that the workers of a run must agree on. A timing-only simulation needs nothing else of the model.
@@ -230,6 +255,7 @@ class Plan:
         splits: tensor-parallel region → the units in each of its parts. The graph was rewritten with these before it
             was cut.
         found_by: the planner that produced the plan, if the job's planner delegated to others.
+        own: worker → its settings, if the workers of a machine were each planned for their own GPU; see `for_worker`.
     """
 
     routes: tuple[Route, ...]
@@ -248,6 +274,7 @@ class Plan:
     splits: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
     found_by: str = ""
     prediction: Prediction | None = None
+    own: Mapping[str, MemorySettings] = field(default_factory=dict)
 
     @property
     def pipelined(self) -> bool:
@@ -336,7 +363,7 @@ class Plan:
         load = self.prediction.loads.get(peer) if self.prediction else None
         return load.memory_bytes if load else self.costs.memory_of(peer)
 
-    def with_memory_settings(self, micro: int = 0, like: Segment | None = None) -> Plan:
+    def with_memory_settings(self, micro: int = 0, like: Segment | MemorySettings | None = None) -> Plan:
         """A data-parallel plan with this micro-batch size, and checkpointing, offloading and rows as in `like`
         (default: none). Each member of an elastic run may choose these for itself. A pipeline's plan is unchanged."""
         if any(segment.ops for route in self.routes for segment in route.segments):
@@ -344,7 +371,16 @@ class Plan:
         like = like or Segment(name="", device="")
         own = {"recompute": like.recompute, "memory": like.memory, "pages": like.pages, "row_tokens": like.row_tokens}
         routes = tuple(replace(r, segments=tuple(replace(s, **own) for s in r.segments)) for r in self.routes)
-        return replace(self, routes=routes, micro=micro)
+        return replace(self, routes=routes, micro=micro, own={})
+
+    def for_worker(self, peer: str) -> Plan:
+        """The plan as `peer` runs it, with its `own` settings on every route. A worker that has none of its own, such
+        as one that was renamed, gets those that need the least memory."""
+        if not self.own:
+            return self
+        settings = self.own.get(peer) or min(self.own.values(), key=lambda each: each.memory_bytes)
+        costs = replace(self.costs, memory_bytes=settings.memory_bytes, smaller={})
+        return replace(self.with_memory_settings(settings.micro, settings), costs=costs, own=self.own)
 
     @property
     def planned_rows(self) -> list[int]:
@@ -360,13 +396,14 @@ class Plan:
         return replace(self, routes=tuple(routes))
 
     def digest(self) -> str:
-        """A hash that peers compare before their first exchange. It excludes measured memory, which may differ,
-        and `Costs.nf4_weights`, which earlier plans lack."""
+        """A hash that peers compare before their first exchange. It excludes measured memory and `own` settings,
+        which may differ, and `Costs.nf4_weights`, which earlier plans lack."""
         return self._digest
 
     @cached_property  # a plan grows with its workers, and each simulated worker asks for it
     def _digest(self) -> str:
-        same = replace(self, costs=replace(self.costs, memory_bytes=0.0, smaller={}, nf4_weights=0))
+        shared = self.with_memory_settings() if self.own else self
+        same = replace(shared, costs=replace(self.costs, memory_bytes=0.0, smaller={}, nf4_weights=0))
         return hashlib.sha256(same.to_json().encode()).hexdigest()[:16]
 
     def to_json(self) -> str:
@@ -386,6 +423,8 @@ class Plan:
         for key in ("smaller", "nf4_weights"):
             if not raw["costs"][key]:
                 del raw["costs"][key]
+        if not raw["own"]:
+            del raw["own"]
         return json.dumps(raw, indent=1, sort_keys=True)
 
     @classmethod

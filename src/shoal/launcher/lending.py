@@ -25,7 +25,7 @@ from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.transport.peering.invitation import Invitation
 from shoal.transport.peering.keys import key_part, machine_secret, public_key, worker_secret
 from shoal.utils import system
-from shoal.utils.devices import parse_device
+from shoal.utils.devices import parse_devices
 from shoal.utils.signals import StopSignals
 from shoal.utils.text import printable, size
 
@@ -58,7 +58,7 @@ def lend(spec: LaunchSpec, disk_bytes: int, on_report: OnReport, *, as_json: boo
     """
     assert isinstance(spec.source, JoinSource) and isinstance(spec.placement, Elastic)
     if spec.resources.device is not None:
-        parse_device(spec.resources.device, key="--device")
+        parse_devices(spec.resources.device, key="--device")
     standing = _standing_invitation(spec.source.invitation or "")
     host = standing.contacts[0].peer
     lender = Lender(replace(spec, runs=spec.runs / f"lent-to-{host}"), host, disk_bytes, on_report, as_json=as_json)

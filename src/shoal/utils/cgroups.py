@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -12,6 +13,10 @@ from pathlib import Path, PurePosixPath
 
 from shoal.utils import system
 
+MAC_SHARE = 2 / 3
+"""Of a small Mac's memory, this is what Metal recommends for its GPU."""
+MACOS_BYTES = 4e9
+"""What is left to macOS and other programs, unless that is more than half."""
 MEMORY_STEPS = 64
 _ROOT = "/sys/fs/cgroup"
 
@@ -75,9 +80,18 @@ def free_memory_bytes() -> float:
         return memory_bytes()
     if (limit := grant().memory_bytes) is not None:
         free = min(free, limit - _anonymous_bytes())
+    if sys.platform == "darwin":
+        free = max(free, least_on_mac_bytes() - own.rss)
     free += own.rss - getattr(own, "shared", 0)  # a plan counts Python and its libraries
     step = min(memory_bytes(), psutil.virtual_memory().total) / MEMORY_STEPS
     return step * max(1, min(MEMORY_STEPS, free // step))
+
+
+def least_on_mac_bytes() -> float:
+    """What a run may take on a Mac however little is free. macOS compresses other programs' pages on demand, and does
+    not count them as available."""
+    whole = memory_bytes()
+    return max(whole / 2, min(MAC_SHARE * whole, whole - MACOS_BYTES))
 
 
 def _anonymous_bytes() -> float:

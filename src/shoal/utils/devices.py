@@ -28,7 +28,7 @@ from shoal.utils.installation import replace_torch_hint
 KINDS = ("cpu", "cuda", "mps", "xpu")
 """The torch device types that Shoal knows."""
 CHOICE = "SHOAL_DEVICE"
-"""Environment variable that limits a process and its workers to "cpu", to one kind of GPU, or to one GPU ("xpu:1")."""
+"""Environment variable that limits a process and its workers to "cpu", to one kind of GPU, or to some ("xpu:0,2")."""
 MEMORY_LIMIT = "SHOAL_GPU_MEMORY_BYTES"
 """Environment variable with which a command passes ``--memory`` on to its workers."""
 DEVICE_HINT = 'write "cpu", "cuda", "mps" or "xpu", or with an index, "cuda:1"'
@@ -43,6 +43,14 @@ MARGIN_STEPS = 2
 WINDOWS_PINNED_SHARE = 0.4
 WSL_PINNED_BYTES = 2**29
 """Users report that Windows pins about half of the main memory, and WSL 1 GiB. torch's own buffers need the rest."""
+MPS_HEAP_BYTES = 2**30
+"""Below its low watermark, the allocator of MPS takes heaps of this size, which count in full against its limit."""
+LEAST_WATERMARK = 0.01
+MOST_WATERMARK = 0.8
+"""A ratio of zero would turn the watermark off, and a limit is never above a ratio of one."""
+LANES = 128
+USUAL_CLOCK_KHZ = 1.7e6
+"""The float32 units of a multiprocessor, and its clock if torch does not tell it."""
 _AMD_WITH_BFLOAT16 = re.compile(r"gfx(908|90a|9[45]\w|1[1-9]\w\w)")  # CDNA, and RDNA 3 or later
 
 
@@ -56,6 +64,7 @@ class GpuInfo:
         kind, index: its torch device in this process.
         model: the product's name.
         problem, fix: why the installed torch cannot compute on it, and what to do; empty if it can.
+        peak_flops: a rough float32 peak from its multiprocessors, to compare it with other cards; 0.0 if unknown.
     """
 
     name: str
@@ -68,6 +77,7 @@ class GpuInfo:
     problem: str = ""
     fix: str = ""
     float16: bool = True
+    peak_flops: float = 0.0
 
     def __str__(self) -> str:
         return f"{self.kind}:{self.index} ({self.model})"
@@ -118,7 +128,7 @@ def has_gpu_driver() -> bool:
 
 def listed_gpus() -> tuple[GpuInfo, ...]:
     """The GPUs that torch lists and `CHOICE` allows, usable or not. Does not import torch if there is no driver."""
-    chosen, index = parse_device(os.environ.get(CHOICE) or None, key=CHOICE)
+    chosen, indices = parse_devices(os.environ.get(CHOICE) or None, key=CHOICE)
     if chosen == "cpu" or ("torch" not in sys.modules and not has_gpu_driver()):
         return ()
     import torch
@@ -126,12 +136,27 @@ def listed_gpus() -> tuple[GpuInfo, ...]:
     kind = _accelerator()
     if kind is None or chosen not in (None, kind) or not torch.accelerator.is_available():
         return ()
-    return tuple(describe(kind, n) for n in range(torch.accelerator.device_count()) if index in (None, n))
+    return tuple(describe(kind, n) for n in range(torch.accelerator.device_count()) if not indices or n in indices)
 
 
 def gpus() -> tuple[GpuInfo, ...]:
     """The GPUs on which this process can compute."""
     return tuple(gpu for gpu in listed_gpus() if not gpu.problem)
+
+
+def are_gpus_listed() -> bool:
+    """Whether the user has asked for several GPUs by their indices."""
+    return len(parse_devices(os.environ.get(CHOICE) or None, key=CHOICE)[1]) > 1
+
+
+def keep_to(used: Sequence[GpuInfo]) -> None:
+    """Let this process see only these GPUs, which keep their indices."""
+    os.environ[CHOICE] = device_text(used)
+
+
+def device_text(some: Sequence[GpuInfo]) -> str:
+    """The value of ``--device`` that names these GPUs."""
+    return f"{some[0].kind}:{','.join(map(str, sorted(gpu.index for gpu in some)))}"
 
 
 def unused_gpu() -> tuple[str, str] | None:
@@ -158,12 +183,21 @@ def with_free_memory(gpu: GpuInfo) -> GpuInfo:
     return replace(gpu, memory_bytes=step * max(1, min(free // step, MEMORY_STEPS) - MARGIN_STEPS))
 
 
+def _shared_bytes() -> float:
+    """The main memory that Apple's GPU may take. The user's limit also raises it, since macOS makes room on demand."""
+    return max(cgroups.free_memory_bytes(), cgroups.least_on_mac_bytes(), _user_limit_bytes() or 0.0)
+
+
+def _user_limit_bytes() -> float | None:
+    return float(text) if (text := os.environ.get(MEMORY_LIMIT)) else None
+
+
 def _free_bytes(gpu: GpuInfo) -> float | None:
     """None if unknown. torch would keep a CUDA context of hundreds of MB in this process, so NVIDIA's tool is asked."""
     import torch
 
     if shares_host_memory(gpu.kind):
-        return cgroups.free_memory_bytes()
+        return _shared_bytes()
     if gpu.kind == "cuda" and torch.version.hip is None:
         with suppress(OSError, ValueError, subprocess.SubprocessError):
             answer = subprocess.run(_NVIDIA_QUERY, capture_output=True, text=True, timeout=QUERY_S, check=True)
@@ -182,21 +216,34 @@ def allowed_bytes(gpu: GpuInfo, planned_bytes: float) -> float:
     A plan for less, after a lack of memory, must not lower this, or it would fail in the same way.
     """
     available = max(planned_bytes, _free_bytes(gpu) or gpu.memory_bytes)
-    return min(available, gpu.memory_bytes, float(os.environ.get(MEMORY_LIMIT) or "inf"))
+    return min(available, gpu.memory_bytes, _user_limit_bytes() or math.inf)
+
+
+def parse_devices(text: str | None, *, key: str) -> tuple[str | None, tuple[int, ...]]:
+    """The kind and the sorted indices in a text such as "cuda" or "cuda:0,2".
+
+    Raises:
+        UserError: it names no device.
+    """
+    if text is None:
+        return None, ()
+    found = re.fullmatch(r"cpu|([a-z_]+)(?::(\d{1,3}(?:,\d{1,3})*))?", text)
+    if found is None or (found[1] or "cpu") not in kinds() or text.startswith("cpu:"):
+        raise UserError("no such device", key=key, value=text, hint=DEVICE_HINT)
+    indices = {*map(int, found[2].split(","))} if found[2] else ()
+    return found[1] or "cpu", tuple(sorted(indices))
 
 
 def parse_device(text: str | None, *, key: str) -> tuple[str | None, int | None]:
     """The kind and index in a text such as "cuda:1"; None for what it leaves out.
 
     Raises:
-        UserError: it names no device.
+        UserError: it names no device, or several.
     """
-    if text is None:
-        return None, None
-    found = re.fullmatch(r"cpu|([a-z_]+)(?::(\d{1,3}))?", text)
-    if found is None or (found[1] or "cpu") not in kinds() or text.startswith("cpu:"):
-        raise UserError("no such device", key=key, value=text, hint=DEVICE_HINT)
-    return found[1] or "cpu", None if found[2] is None else int(found[2])
+    kind, indices = parse_devices(text, key=key)
+    if len(indices) > 1:
+        raise UserError("this command uses one device", key=key, value=text, hint=f'write "{kind}:{indices[0]}"')
+    return kind, next(iter(indices), None)
 
 
 def use_only(text: str, *, key: str) -> None:
@@ -205,13 +252,14 @@ def use_only(text: str, *, key: str) -> None:
     Raises:
         UserError: `text` names no device.
     """
-    kind, index = parse_device(text, key=key)
+    kind, indices = parse_devices(text, key=key)
     if kind == "cpu":
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
-    elif kind == "cuda" and index is not None:  # hidden from CUDA too, which then creates no context on the others
+    elif kind == "cuda" and indices:  # hidden from CUDA too, which then creates no context on the others
         visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-        os.environ["CUDA_VISIBLE_DEVICES"] = str(index) if visible is None else "".join(visible.split(",")[index:][:1])
-        text = kind
+        names = [*map(str, range(indices[-1] + 1))] if visible is None else visible.split(",")
+        os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(name for n, name in enumerate(names) if n in indices)
+        text = kind if len(indices) == 1 else f"{kind}:{','.join(map(str, range(len(indices))))}"
     os.environ[CHOICE] = text
 
 
@@ -225,6 +273,7 @@ def describe(kind: str, index: int) -> GpuInfo:
     import torch
 
     if kind == "mps":  # every macOS that torch runs on has bfloat16
+        _lower_watermark()
         memory = float(torch.mps.recommended_max_memory())
         return GpuInfo("mps", memory, bfloat16=True, float64=False, kind=kind, model="Apple GPU")
     found: Any = torch.get_device_module(kind).get_device_properties(index)
@@ -249,7 +298,35 @@ def describe(kind: str, index: int) -> GpuInfo:
         problem=problem,
         fix=fix,
         float16=kind != "cuda" or torch.version.hip is not None or found.major >= 7,
+        peak_flops=_peak_flops(found) if kind == "cuda" else 0.0,
     )
+
+
+def _lower_watermark() -> None:
+    """Make MPS stop taking large heaps one heap below its limit.
+
+    Its allocator reads the ratio once, when it is first asked anything, such as the recommended memory that the ratio
+    refers to. That is less than the main memory, so the watermark errs on the low side.
+    """
+    limit_bytes = _user_limit_bytes() or _shared_bytes()
+    ratio = min(MOST_WATERMARK, max(LEAST_WATERMARK, (limit_bytes - MPS_HEAP_BYTES) / cgroups.memory_bytes()))
+    os.environ.setdefault("PYTORCH_MPS_LOW_WATERMARK_RATIO", f"{ratio:.3f}")
+
+
+def _peak_flops(properties: Any) -> float:
+    """A lane multiplies and adds once per cycle. NVIDIA's server chips, whose minor version is 0, count with twice as
+    many for their larger tensor cores, and Turing has half as many."""
+    import torch
+
+    lanes = LANES
+    if torch.version.hip is None:
+        capability = properties.major, properties.minor
+        if capability == (7, 5):
+            lanes //= 2
+        elif properties.minor == 0 and 7 <= properties.major <= 10:
+            lanes *= 2
+    clock_khz = getattr(properties, "clock_rate", 0) or USUAL_CLOCK_KHZ
+    return 2e3 * clock_khz * lanes * getattr(properties, "multi_processor_count", 0)
 
 
 def cpu_has_bfloat16() -> bool:

@@ -147,19 +147,19 @@ class Gpu:
         Raises:
             RuntimeError: the system refuses. The GPU remains usable.
         """
-        if self.device.type != "cuda":
+        if not hasattr(self._backend, "cudart"):
             return
         self.select()
-        runtime: Any = torch.cuda.cudart()
+        runtime = self._backend.cudart()
         if status := int(runtime.cudaHostRegister(tensor.data_ptr(), tensor.nbytes, 0)):
             with suppress(RuntimeError):  # CUDA keeps the error until it is read, which torch does after each launch
                 torch.ones(1, device=self.device)
-            torch.cuda.check_error(status)
+            self._backend.check_error(status)
 
     def unlock(self, tensors: list[Tensor]) -> None:
         """Undo `lock` for all `tensors`, and empty the list."""
-        if self.device.type == "cuda":
-            runtime: Any = torch.cuda.cudart()
+        if hasattr(self._backend, "cudart"):
+            runtime = self._backend.cudart()
             for tensor in tensors:
                 runtime.cudaHostUnregister(tensor.data_ptr())
         tensors.clear()

@@ -103,7 +103,7 @@ def test_stages_of_a_model_that_overflows_in_float16_get_float32(tmp_path: Path,
 def test_a_gpu_without_bfloat16_gets_float16_unless_the_model_overflows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model_type: str, wanted: str
 ) -> None:
-    monkeypatch.setattr("shoal.runtime.preparation.precision.on_this_machine", lambda workers: [TURING])
+    monkeypatch.setattr("shoal.runtime.preparation.precision.slots_of", lambda cluster: [TURING])
     (tmp_path / "config.json").write_text(f'{{"model_type": "{model_type}"}}')
     cluster = cluster_for([TURING])
     job = with_precision(Job.model_validate({"model": {"pretrained": str(tmp_path)}}), cluster, [TURING])

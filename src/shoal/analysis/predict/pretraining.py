@@ -34,7 +34,7 @@ from shoal.runtime.preparation.pretraining import scaling
 from shoal.runtime.preparation.pretraining.dial import Dial, StepTime
 from shoal.runtime.preparation.pretraining.scaling import Recipe
 from shoal.runtime.preparation.pretraining.settings import recipe_for, stand_in
-from shoal.runtime.preparation.slots import Slot, threads_each
+from shoal.runtime.preparation.slots import Slot, cluster_for, on_this_machine, threads_each
 from shoal.runtime.step.setup import make_optimizer
 from shoal.runtime.worlds.process import run_process
 from shoal.utils import gpu
@@ -74,9 +74,11 @@ def step_time_here(threads: int | None, workers: int | None) -> StepTime:
     gpus = slot.gpus[:workers]
     cards = [card for each in gpus if (card := find_card(each.model)) is not None]
     if gpus and len(cards) == len(gpus):
+        cards.sort(key=lambda card: card.flops, reverse=True)  # the first one counts as the host
         return Predicted(cards, LOOPBACK.bandwidth_bytes_per_s or 0.0)
     if gpus:
-        return Measured(gpus[0].kind, threads or 1, len(gpus))
+        speeds = [device.flops for device in cluster_for(on_this_machine(len(gpus))).devices]
+        return Measured(gpus[0].kind, threads or 1, sum(speeds) / speeds[0])
     cores = threads_each([slot])
     return Measured("cpu", min(cores, threads * (workers or 1)) if threads else cores)
 
@@ -98,11 +100,11 @@ class Predicted:
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """The `StepTime` of so many equal `devices` of one `kind`."""
+    """The `StepTime` of `devices` of one `kind`, which are counted in units of the first one's speed."""
 
     kind: str
     threads: int
-    devices: int = 1
+    devices: float = 1
     _known: dict[Recipe, tuple[float, float]] = field(default_factory=dict[Recipe, tuple[float, float]])
 
     def __call__(self, given: Draft, recipe: Recipe) -> float:

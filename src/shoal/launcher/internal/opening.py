@@ -8,7 +8,7 @@ from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.preparation.precision import own_precision
 from shoal.runtime.preparation.prepare import Prepared
 from shoal.runtime.preparation.private_data import protection
-from shoal.runtime.preparation.slots import Slot
+from shoal.runtime.preparation.slots import slots_of
 from shoal.utils import registry
 from shoal.utils.devices import unused_gpu
 from shoal.utils.text import plural
@@ -33,7 +33,7 @@ def _devices(prepared: Prepared) -> str:
     if not workers:
         unused = unused_gpu()
         return "on the CPU" if unused is None else f"on the CPU ({unused[0]})"
-    used = Slot.here().gpus[:workers]
+    used = slots_of(prepared.cluster)[0].gpus[:workers]
     count = prepared.gpus or len(used)
     text = f"{workers} workers share {plural(count, 'GPU')}" if workers > count else plural(count, "GPU")
     models = ", ".join(dict.fromkeys(gpu.model for gpu in used if gpu.model))

@@ -5,24 +5,30 @@ from __future__ import annotations
 import importlib.util
 import math
 import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 
-from shoal.cluster import Cluster
+from shoal.cluster import Cluster, Device
 from shoal.core import loading
-from shoal.core.plan import Plan
+from shoal.core.plan import MemorySettings, Plan
 from shoal.core.rows import LONGEST_ROW
 from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.planners.memory_limits import Shortage
 from shoal.planners.overhead import TORCH_BYTES, is_miniature
-from shoal.planners.planning import DoesNotFit
+from shoal.planners.planning import DoesNotFit, Fitted
 from shoal.runtime.members.needs import smaller_run
+from shoal.runtime.preparation.gpu_choice import choose_gpus, may_choose
 from shoal.runtime.preparation.memory_settings import reopened
+from shoal.runtime.preparation.own_plans import as_served, fit_each, fits_by_card, savings_text, settings_of
 from shoal.runtime.preparation.precision import fit_here
-from shoal.runtime.preparation.resources import joined_launcher_bytes, less_launcher, within_limit
+from shoal.runtime.preparation.resources import Resources, joined_launcher_bytes, less_launcher, within_limit
+from shoal.runtime.preparation.slots import Slot, slots_of
 from shoal.utils import heap
+from shoal.utils.devices import shares_host_memory
 from shoal.utils.installation import install_command
 from shoal.utils.text import size
 
@@ -56,9 +62,26 @@ def check_extras(job: Job) -> None:
         raise UserError(f"this run needs what is not installed here: {', '.join(lacking)}", hint=hint)
 
 
+def helpful_gpus(job: Job, plan: Plan, workers: int | None, resources: Resources) -> tuple[str, ...]:
+    """The names of the GPUs with which this machine joins a run of whole replicas; empty if it has no choice.
+
+    If none can train the run, it is the largest, of which `fitted` then says what it lacks.
+    """
+
+    def fit(job: Job, cluster: Cluster) -> Fitted:
+        return fit_each(reopened(job), cluster, partial(_fit, row_limit=_row_limit(plan, LONGEST_ROW)))
+
+    if plan.experts is not None:
+        return ()
+    chosen = choose_gpus(job, workers, resources, fit)
+    if chosen or not may_choose(workers):
+        return chosen
+    return (max(Slot.here().gpus, key=lambda gpu: gpu.memory_bytes).name,)
+
+
 def fitted(job: Job, plan: Plan, cluster: Cluster, *, longest_row: int = LONGEST_ROW) -> Plan:
     """Adapt the micro-batch size, rows, activation checkpointing and offloading of a data-parallel `plan` to the memory
-    of `cluster`, which is this machine.
+    of `cluster`, which is this machine. Each of several GPUs gets its own settings.
 
     Args:
         longest_row: the limit for this machine's rows, if those of `plan` were chosen by memory.
@@ -69,39 +92,58 @@ def fitted(job: Job, plan: Plan, cluster: Cluster, *, longest_row: int = LONGEST
     """
     if plan.experts is not None:  # this machine's share of the experts is not known yet
         return plan
+    plan = replace(plan, own={})
     cluster = less_launcher(cluster, joined_launcher_bytes(pretrained=job.model.uses_transformers))
     usable = heap.usable_bytes()
     if usable < math.inf and loading.inspect_job(job, lambda loaded: is_miniature(loaded.model)):
         usable -= TORCH_BYTES  # which the planner counts only for larger models
     cluster = within_limit(cluster, max(1.0, usable))
-    memory = min(device.memory_bytes for device in cluster.devices)
-    segment = plan.routes[-1].segments[0]
-    ample = plan.costs.memory_bytes and memory >= AMPLE[0] * plan.costs.memory_bytes + AMPLE[1]
-    if ample and segment.memory == "resident" and not plan.planned_rows:
+    smallest = min(cluster.devices, key=lambda device: device.memory_bytes)
+    ample = plan.costs.memory_bytes and smallest.memory_bytes >= AMPLE[0] * plan.costs.memory_bytes + AMPLE[1]
+    if ample and plan.routes[-1].segments[0].memory == "resident" and not plan.planned_rows:
         return plan
-    row_limit = longest_row if plan.planned_rows and not plan.micro else 0  # else the user may have set batch.micro
+    fit = partial(_fit, row_limit=_row_limit(plan, longest_row))
+    if len(cluster.devices) > 1 and smallest.kind != "cpu":
+        with _explaining_lack(job, plan, cluster):
+            fits = fits_by_card(reopened(job), cluster, fit)
+        own = {peer: settings_of(each, peer, job) for peer, each in fits.items()}
+        for device, slot in zip(cluster.devices, slots_of(cluster), strict=True):
+            _note_savings(plan, own[device.name], device, str(slot.gpu or device.name))
+        return as_served(replace(plan, own=own))
+    with _explaining_lack(job, plan, cluster):
+        common = fit(reopened(job), cluster)
+    settings = settings_of(replace(common, plan=common.plan.with_shortest_rows()), smallest.name, job)
+    _note_savings(plan, settings, smallest, "this machine")
+    costs = replace(plan.costs, memory_bytes=common.plan.costs.memory_bytes, smaller={})
+    return replace(plan.with_memory_settings(settings.micro, settings), costs=costs)
+
+
+def _fit(job: Job, cluster: Cluster, *, row_limit: int) -> Fitted:
+    return fit_here(job, cluster, partial(planning.fit, cluster=cluster, row_limit=row_limit))
+
+
+def _row_limit(plan: Plan, longest_row: int) -> int:
+    return longest_row if plan.planned_rows and not plan.micro else 0  # else the user may have set batch.micro
+
+
+def _note_savings(plan: Plan, settings: MemorySettings, device: Device, who: str) -> None:
+    if text := savings_text(settings, plan.routes[-1].segments[0], device, who):
+        warnings.warn(text, Notice, stacklevel=3)
+
+
+@contextmanager
+def _explaining_lack(job: Job, plan: Plan, cluster: Cluster) -> Iterator[None]:
+    """Turn a lack of memory during planning into `TooSmall`."""
+    memory = min(device.memory_bytes for device in cluster.devices)
     try:
-        fit = fit_here(reopened(job), cluster, partial(planning.fit, cluster=cluster, row_limit=row_limit))
+        yield
     except DoesNotFit as error:
-        raise _too_small(job, _lack(error.shortage, memory)) from error
+        raise _too_small(job, _lack(error.shortage, memory), cluster) from error
     except (UserError, MemoryError) as error:
         if not (isinstance(error, MemoryError) or "allocate memory" in str(error)):
             raise
         need = f"up to {size(plan.costs.memory_bytes)} of memory"  # a small model is measured for real
-        raise _too_small(job, f"{need}, more than the {size(memory)} of a worker here") from error
-    own = fit.plan.with_shortest_rows().routes[-1].segments[0]
-    micro = fit.job.batch.micro
-    chosen: list[str] = []
-    if micro != job.batch.micro:
-        chosen.append(f"micro-batches of {micro}")
-    if own.recompute and not segment.recompute:
-        chosen.append("activation checkpointing")
-    if own.memory != "resident" and segment.memory == "resident":
-        chosen.append("offloading")
-    if chosen:
-        warnings.warn(f"to fit into {size(memory)}, this machine uses {' and '.join(chosen)}", Notice, stacklevel=2)
-    costs = replace(plan.costs, memory_bytes=fit.plan.costs.memory_bytes, smaller={})
-    return replace(plan.with_memory_settings(0 if micro == job.batch.micro else micro, own), costs=costs)
+        raise _too_small(job, f"{need}, more than the {size(memory)} of a worker here", cluster) from error
 
 
 def _lack(shortage: Shortage, device_bytes: float) -> str:
@@ -111,8 +153,13 @@ def _lack(shortage: Shortage, device_bytes: float) -> str:
     return f"{size(shortage.lacking)} more {what} than the {size(shortage.has)} that are free here"
 
 
-def _too_small(job: Job, need: str) -> TooSmall:
+def _too_small(job: Job, need: str, cluster: Cluster) -> TooSmall:
+    kind = cluster.devices[0].kind
     hint = "make more available and repeat `shoal join`"
+    if shares_host_memory(kind):
+        hint = "repeat `shoal join` with more --memory"
+    elif kind != "cpu" and len(cluster.devices) > 1:
+        hint = f"{hint}, perhaps with fewer GPUs in --device"
     if remedy := smaller_run(job):
         hint = f"{hint}, or ask the host to {remedy}"
     return TooSmall(f"this run needs {need}", hint=hint)

@@ -69,7 +69,8 @@ def begin(
         stored = None
     charter = RunCredentials.new() if stored is None else stored.charter
     refuse_twice(charter.run)
-    names = names_here(charter, label, workers_of(job, workers), before)
+    workers = workers_of(job, workers)
+    names = names_here(charter, label, workers, before)
     reach = reach.settled(stored.reach if stored else None, probe=True)
     contacts: list[Contact] = []
     now = stored.now if stored else time.time
@@ -95,7 +96,7 @@ def begin(
         warnings.warn(
             f"{job.cluster} is not used: an elastic run trains on the machines that join", Notice, stacklevel=2
         )
-    prepared = prepare(wanted, names=names, runs=runs, world="open", resources=resources)
+    prepared = prepare(wanted, names=names, workers=workers, runs=runs, world="open", resources=resources)
     try:
         network = NetworkFolder(prepared.folder.root).make(charter)
         if reserved and stored is None:

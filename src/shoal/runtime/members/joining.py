@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal import cluster as clusters
-from shoal.core import inputs, loading
+from shoal.core import inputs, loading, resolution
 from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job, published
@@ -26,7 +26,7 @@ from shoal.models.partial import Copy, complete, if_partial
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.loop.resume_checks import refuse_to_resume
 from shoal.runtime.members import known_runs, manifest, packing
-from shoal.runtime.members.fitting import fitted
+from shoal.runtime.members.fitting import fitted, helpful_gpus
 from shoal.runtime.members.reachability import Reach
 from shoal.runtime.members.run_download import DownloadedRun, DownloadProgress
 from shoal.runtime.members.visit import (
@@ -39,6 +39,7 @@ from shoal.runtime.members.visit import (
 )
 from shoal.runtime.preparation import consent, private_data, relocation, resuming
 from shoal.runtime.preparation.devices import warn_of_unusable_gpus
+from shoal.runtime.preparation.gpu_choice import earlier_gpus
 from shoal.runtime.preparation.precision import check_precision
 from shoal.runtime.preparation.prepare import Prepared, cannot_write, read, texts, write
 from shoal.runtime.preparation.resources import Resources, offered
@@ -100,13 +101,19 @@ def download_run(
 
     async def go() -> JoinResult:
         async with GuestConnection(invitation, label, reach=reach, reply=replying(invitation, on_reply)) as guest:
+            gpu_names: tuple[str, ...] = ()
 
+            @resolution.resolving()  # each card is planned with the same corpus and model
             def fit(job: Job, plan: Plan) -> Plan:
+                nonlocal gpu_names
                 check(job)
-                names = names_here(guest.charter, label, private_data.workers_of(job, workers))
-                return fitted(job, plan, resources.cluster(here(names)))
+                asked = private_data.workers_of(job, workers)
+                gpu_names = helpful_gpus(job, plan, asked, resources)
+                names = names_here(guest.charter, label, len(gpu_names) or asked)
+                return fitted(job, plan, resources.cluster(here(names, gpu_names)))
 
-            return await guest.take(home, allowed, progress, fit=fit, data=absolute(data, home), new_data=True)
+            result = await guest.take(home, allowed, progress, fit=fit, data=absolute(data, home), new_data=True)
+            return replace(result, gpus=gpu_names)
 
     refuse_twice(invitation.admits.run)
     warn_of_unusable_gpus()  # before the download
@@ -137,7 +144,7 @@ def prepare_joined(
     """
     downloaded = result.taken
     job = _with_settings(downloaded.job, settings)
-    names = names_here(result.charter, label, private_data.workers_of(job, workers))
+    names = names_here(result.charter, label, len(result.gpus) or private_data.workers_of(job, workers))
     try:
         folder = RunFolder.fresh(runs, resuming.run_name(job, "open"))
         network = NetworkFolder(folder.root).make(result.charter)
@@ -146,7 +153,7 @@ def prepare_joined(
         network.note_clock(result.clock_offset)
     except OSError as error:
         raise cannot_write(error, runs) from error
-    return _started(_prepare_local(job, downloaded.plan, folder, names, resources), reach, downloaded)
+    return _started(_prepare_local(job, downloaded.plan, folder, names, resources, result.gpus), reach, downloaded)
 
 
 def prepare_rejoin(
@@ -182,6 +189,7 @@ def prepare_rejoin(
     stored = _stored_run(folder, absolute(data, home), settings, allowed)
     own_files = absolute(stored.job.data.files, stored.job.base) if stored.job.data.private else ()
     names = names_here(charter, label, private_data.workers_of(stored.job, workers), folder)
+    gpu_names = earlier_gpus(stored.cluster, len(names))
     own_keys = {key_part(name) for name in names}
     contacts = _merged(invitation.contacts if invitation else (), network.contacts())
     contacts = [contact for contact in contacts if key_part(contact.peer) not in own_keys]
@@ -207,7 +215,7 @@ def prepare_rejoin(
             network.note_clock(guest.clock_offset)
             if has_files and catalogue == manifest.shelf(network.root)[1]:
                 return None
-            fit = partial(fitted, cluster=resources.cluster(here(names)))
+            fit = partial(fitted, cluster=resources.cluster(here(names, gpu_names)))
             trusted = {*allowed, *consent.callables_in(stored.job)}
             modules = stored.job.base if stored.job.base.is_dir() else home
             return await guest.take(modules, trusted, progress, fit=fit, data=own_files)
@@ -223,7 +231,8 @@ def prepare_rejoin(
         raise cannot_write(error, folder.root) from error
     if result is None:
         resuming.note_changed_data(stored.job, folder)
-        return _started(replace(_prepare_local(stored.job, stored.plan, folder, names, resources), resume=True), reach)
+        prepared = _prepare_local(stored.job, stored.plan, folder, names, resources, gpu_names)
+        return _started(replace(prepared, resume=True), reach)
     if invitation is None or not data:
         private_data.refuse_less_privacy(stored.job, result.taken.job)
     job = _with_settings(_updated(stored.job, result.taken), settings)
@@ -231,7 +240,7 @@ def prepare_rejoin(
         refuse_to_resume(folder.checkpoints, job, if_finished=None)
     except UserError:  # the members have started the run over, with other settings
         return prepare_joined(
-            replace(result, came_with=network.came_with),
+            replace(result, came_with=network.came_with, gpus=gpu_names),
             label=label_of(names[0]),
             workers=len(names),
             runs=folder.root.resolve().parents[1],
@@ -240,7 +249,7 @@ def prepare_rejoin(
             settings=settings,
         )
     resuming.note_changed_data(job, folder)
-    prepared = _prepare_local(job, result.taken.plan, folder, names, resources)
+    prepared = _prepare_local(job, result.taken.plan, folder, names, resources, gpu_names)
     return _started(replace(prepared, resume=True), reach, result.taken)
 
 
@@ -270,7 +279,8 @@ def prepare_alone(
     refuse_to_resume(folder.checkpoints, stored.job, if_finished=hint)
     fetch_base_model(stored.job)
     resuming.note_changed_data(stored.job, folder)
-    prepared = _prepare_local(stored.job, stored.plan, folder, names, resources)
+    gpu_names = earlier_gpus(stored.cluster, len(names))
+    prepared = _prepare_local(stored.job, stored.plan, folder, names, resources, gpu_names)
     return _started(replace(prepared, joined=False, resume=True), reach)
 
 
@@ -388,10 +398,12 @@ def with_earlier_memory(resources: Resources, job: Job, folder: RunFolder) -> Re
     return resources
 
 
-def _prepare_local(job: Job, plan: Plan, folder: RunFolder, names: tuple[str, ...], resources: Resources) -> Prepared:
+def _prepare_local(
+    job: Job, plan: Plan, folder: RunFolder, names: Sequence[str], resources: Resources, gpu_names: Sequence[str]
+) -> Prepared:
     resources = with_earlier_memory(resources, job, folder)
-    slots = on_this_machine(len(names))
-    cluster = resources.cluster(here(names))
+    slots = on_this_machine(len(names), gpu_names)
+    cluster = resources.cluster(here(names, gpu_names))
     cluster = offered(job, cluster, resources) if is_pooled(job) else cluster
     warn_of_unusable_gpus()
     check_precision(job, cluster, slots)

@@ -54,6 +54,7 @@ class JoinResult:
 
     Args:
         clock_offset: seconds by which the run's clock is ahead of this machine's.
+        gpus: the names of those for which the run's plan was fitted, if this machine has chosen among its GPUs.
     """
 
     charter: RunCredentials
@@ -61,6 +62,7 @@ class JoinResult:
     contacts: tuple[Contact, ...]
     taken: DownloadedRun
     clock_offset: float | None = None
+    gpus: tuple[str, ...] = ()
 
 
 class GuestConnection:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from shoal.cluster import Cluster, Device
 from shoal.errors import Notice, UserError
-from shoal.utils.devices import GpuInfo, gpus, listed_gpus, unused_gpu
+from shoal.utils.devices import GpuInfo, gpus, keep_to, listed_gpus, unused_gpu
 
 if TYPE_CHECKING:
     import torch
@@ -19,7 +19,7 @@ def torch_device(cluster: Cluster, peer: str, *, number: int | None = None, play
 
     Args:
         number: the worker's local index; by default, its position among the peers of its device kind. It selects one
-            of the visible GPUs, modulo their count.
+            of the visible GPUs, modulo their count, unless the cluster names them.
         played: fall back to the CPU if this machine lacks the device.
 
     Raises:
@@ -30,6 +30,8 @@ def torch_device(cluster: Cluster, peer: str, *, number: int | None = None, play
     device = cluster.device(peer)
     if device.kind == "cpu":
         return torch.device("cpu")
+    if named := named_gpus(cluster):
+        return torch.device(device.kind, named[peer].index)
     available = _of_kind(device.kind)
     if number is None:
         number = [each.name for each in cluster.devices if each.kind == device.kind].index(peer)
@@ -38,6 +40,21 @@ def torch_device(cluster: Cluster, peer: str, *, number: int | None = None, play
     if not available:
         raise _missing(device, 0)
     return torch.device(device.kind, available[number % len(available)].index)
+
+
+def named_gpus(cluster: Cluster) -> dict[str, GpuInfo]:
+    """Worker → its GPU, if all name different ones of this machine; otherwise empty."""
+    names = {device.gpu for device in cluster.devices}
+    if "" in names or len(names) < len(cluster.devices):
+        return {}
+    visible = {gpu.name: gpu for gpu in gpus()}
+    return {device.name: visible[device.gpu] for device in cluster.devices} if names <= visible.keys() else {}
+
+
+def keep_to_named_gpus(cluster: Cluster) -> None:
+    """Hide the GPUs that a run leaves out from this worker, or they would count among those that share its machine."""
+    if named := named_gpus(cluster):
+        keep_to([*named.values()])
 
 
 def check_devices(cluster: Cluster) -> None:

@@ -142,7 +142,9 @@ def choose(
     if stored is not None:
         keep_arrangement(draft, stored)
     elif trains:
-        choose_arrangement(draft, 1 if private else workers, memory_bytes, must_fit=starts and not shares_data)
+        must_fit = starts and not shares_data
+        hosted = shares_data or private
+        choose_arrangement(draft, 1 if private else workers, memory_bytes, must_fit=must_fit, hosted=hosted)
     if resumed is None and trains:
         choose_trained_tokens(draft, corpus)  # it may download the weights
     draft.job()  # checks the chosen values against the given ones

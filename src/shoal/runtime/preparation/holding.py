@@ -1,10 +1,12 @@
 """Decides how one machine holds a model: whole, offloaded or in stages, with its weights as published or in nf4.
 
-The decision is the same whether or not other machines will join.
+Of several GPUs, the one that is fastest by itself decides; `shoal.runtime.preparation.gpu_choice` then adds those that
+help it. Other machines that will join change nothing, except that a host takes no stages if it can train alone.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -12,20 +14,28 @@ from importlib.util import find_spec
 from typing import Any
 
 from shoal.cluster import Cluster
-from shoal.cluster.cards import find_card
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners.memory_limits import Memory, Shortage
 from shoal.planners.overhead import overhead_of
 from shoal.planners.planning import DoesNotFit
 from shoal.runtime.preparation.arrangement import Arrangement, Arranger
+from shoal.runtime.preparation.checked_plans import fit_checked
 from shoal.runtime.preparation.defaults import POOLING
+from shoal.runtime.preparation.gpu_choice import may_choose, with_launch_times
+from shoal.runtime.preparation.own_plans import hardware_of, predicted_step_s
 from shoal.runtime.preparation.precision import with_precision
-from shoal.runtime.preparation.prepare import fit_checked
 from shoal.runtime.preparation.resources import Resources, less_launcher, offered
-from shoal.runtime.preparation.slots import Slot, cluster_for, on_this_machine, within_free_memory
+from shoal.runtime.preparation.slots import (
+    Slot,
+    cluster_for,
+    on_this_machine,
+    slots_of,
+    with_main_memory,
+    within_free_memory,
+)
 from shoal.utils import registry
-from shoal.utils.devices import shares_host_memory
+from shoal.utils.devices import gpus, shares_host_memory
 from shoal.utils.installation import install_command
 from shoal.utils.text import count, size
 
@@ -58,14 +68,10 @@ class Decision:
 
 
 def this_machine(job: Job, workers: int | None, memory_bytes: float | None) -> Cluster:
-    """This machine's workers with their free memory, and with their published speeds if those are known."""
-    slots = on_this_machine(workers or len(Slot.here().gpus) or 1)
-    cluster = offered(job, within_free_memory(cluster_for(slots)), Resources(memory_bytes=memory_bytes))
-    devices = [*cluster.devices]
-    for index, slot in enumerate(slots):
-        if slot.gpu is not None and (card := find_card(slot.gpu.model)) is not None:
-            devices[index] = card.device(devices[index])
-    return replace(cluster, devices=tuple(devices))
+    """This machine's workers with their free memory. If its GPUs are still to be chosen, each has one."""
+    count = len(Slot.here().gpus) if may_choose(workers) or workers is None else workers
+    slots = on_this_machine(count or 1)
+    return offered(job, within_free_memory(cluster_for(slots)), Resources(memory_bytes=memory_bytes))
 
 
 class Holder:
@@ -79,6 +85,59 @@ class Holder:
         self._weight_bytes = sum(parameter.nbytes for parameter in parameters)
         self._state_bytes = self._weight_bytes + 4 * sum(each.nbytes for each in parameters if each.requires_grad)
 
+    def decide_among(
+        self, machine: Cluster, *, may_quantise: bool, may_split: bool, hosted: bool, uses_all: bool
+    ) -> Decision:
+        """As `decide`, for several GPUs of this machine. Whole replicas come first: the model is split only if no card
+        can train it, or if it would be offloaded in a run that is not `hosted`, and stages are faster.
+
+        Args:
+            uses_all: every card will get a replica, so the smallest decides.
+        """
+        if self._is_ample(machine):
+            return self.decide(machine, may_quantise=may_quantise, may_split=False)
+        cards = _each_alone(machine, shares_main_memory=uses_all)
+        if uses_all:
+            cards = [min(cards, key=lambda card: card.devices[0].memory_bytes)]
+        unlike = {hardware_of(card.devices[0]): card for card in cards}
+        known = {key: self._timed(card, may_quantise=may_quantise) for key, card in unlike.items()}
+        timed = [known[hardware_of(card.devices[0])] for card in cards]
+        _, best = min(timed, key=lambda each: each[0])
+        is_resident = best.fits and not (best.arrangement and best.arrangement.offloads)
+        if not may_split or is_resident or (hosted and best.fits):
+            return best
+        replicas = len(machine.devices) / len(cards)
+        steps_per_s = replicas * sum(1 / step_s for step_s, _ in timed)  # no replicas are faster than that
+        stages = self._in_stages(with_launch_times(self._job, machine), may_quantise=may_quantise)
+        if stages is None or stages.step_s * steps_per_s >= 1.0:
+            return best
+        in_nf4 = ", in nf4," if stages.job.model.adapt.frozen != self._job.model.adapt.frozen else ""
+        weights = f"{size(self._weight_bytes)} of weights are too much for one GPU"
+        return self._decision(stages, f"{weights}, so{in_nf4} they {_how(stages, machine)}")
+
+    def _timed(self, card: Cluster, *, may_quantise: bool) -> tuple[float, Decision]:
+        """The step of one GPU by itself, which is infinite if the model does not fit, and its decision."""
+        decision = self.decide(card, may_quantise=may_quantise, may_split=False)
+        arrangement = decision.arrangement
+        if arrangement is None and decision.fits:
+            arrangement = self._arranger.whole(self._job, card)
+        if arrangement is None:
+            return math.inf, decision
+        return predicted_step_s(arrangement.job, arrangement.plan, with_launch_times(self._job, card)), decision
+
+    def _in_stages(self, machine: Cluster, *, may_quantise: bool) -> Arrangement | None:
+        """With the published weights if they fit."""
+        jobs = [self._job, self._job.with_values({FROZEN: "nf4"})] if may_quantise else [self._job]
+        for job in jobs:
+            with suppress(UserError):  # not every model can be cut
+                if (stages := self._arranger.in_stages(job, machine)) is not None:
+                    return stages
+        return None
+
+    def _is_ample(self, machine: Cluster) -> bool:
+        memory = Memory(less_launcher(machine), overhead_of(self._job, machine, self._model))
+        return AMPLE * self._state_bytes <= min(map(memory.capacity, machine.peers))
+
     def decide(self, machine: Cluster, *, may_quantise: bool, may_split: bool, precision: str = "") -> Decision:
         """The published weights, unless they do not fit, a GPU would have to offload, or nf4 is clearly faster.
 
@@ -89,10 +148,10 @@ class Holder:
             UserError: the job cannot be planned, for another reason than memory.
         """
         weights = f"{size(self._weight_bytes)} of weights"
+        if self._is_ample(machine):
+            return Decision(text=f"{weights} fit {_place(machine)}")
         memory = Memory(less_launcher(machine), overhead_of(self._job, machine, self._model))
         capacities = [memory.capacity(peer) for peer in machine.peers]
-        if AMPLE * self._state_bytes <= min(capacities):
-            return Decision(text=f"{weights} fit {_place(machine)}")
         may_split = may_split and len(machine.peers) > 1
         on_gpu = machine.devices[0].kind != "cpu"
 
@@ -138,8 +197,10 @@ class Holder:
         """
         settings = {FROZEN: "nf4"} if may_quantise else {}
         job = self._job.with_values(settings)
+        if has_several_gpus(machine):
+            machine = max(_each_alone(machine, shares_main_memory=False), key=lambda card: card.devices[0].memory_bytes)
         try:
-            fit_checked(with_precision(job, machine, on_this_machine(len(machine.devices))), machine)
+            fit_checked(with_precision(job, machine, slots_of(machine)), machine)
         except UserError as error:
             cause = error if isinstance(error, DoesNotFit) else error.__cause__
             if isinstance(cause, DoesNotFit):
@@ -155,6 +216,9 @@ class Holder:
         )
         problem = f"training it needs {size(shortage.lacking)} more {what} than is free here"
         fixes = ["close other programs"]
+        if shares_host_memory(machine.devices[0].kind):
+            is_within_reach = any(shortage.held < gpu.memory_bytes for gpu in gpus())
+            fixes = ["allow more with --memory"] if is_within_reach else []
         if job.model.adapt.name != "lora":
             fixes.append("train adapters with `--set model.adapt.name=lora`")
         elif job.model.adapt.frozen != "nf4":
@@ -163,7 +227,8 @@ class Holder:
             fixes.append("pool memory with friends (--host)")
         parameters = min(device.memory_bytes for device in machine.devices) / BYTES_PER_PARAMETER
         most = f"{parameters / 1e9:.1f} billion" if parameters >= 1e9 else count(parameters)
-        hint = f"{', '.join(fixes)}, or take a model of at most {most} parameters"
+        smaller = f"take a model of at most {most} parameters"
+        hint = f"{', '.join(fixes)}, or {smaller}" if fixes else smaller
         return UserError(problem, key="MODEL", value=job.model.pretrained, hint=hint)
 
     def _exact_hint(self, memory: Memory, peer: str) -> str:
@@ -196,6 +261,23 @@ class Holder:
         if chosen.job.plan.name != self._job.plan.name:
             settings["plan.name"] = chosen.job.plan.name
         return Decision(text=text, settings=settings, arrangement=chosen)
+
+
+def has_several_gpus(machine: Cluster) -> bool:
+    return len(machine.devices) > 1 and machine.devices[0].kind != "cpu"
+
+
+def _each_alone(machine: Cluster, *, shares_main_memory: bool) -> list[Cluster]:
+    """For each GPU of this `machine`, a cluster of only that one."""
+    main_bytes = sum(device.below_bytes for device in machine.devices)
+    if shares_main_memory:
+        main_bytes /= len(machine.devices)
+    cards = []
+    for device, slot in zip(machine.devices, slots_of(machine), strict=True):
+        assert slot.gpu is not None
+        alone = replace(device, below_bytes=main_bytes, gpu=slot.gpu.name)
+        cards.append(with_main_memory(replace(machine, devices=(alone,)), main_bytes))
+    return cards
 
 
 def kernel_hints(kind: str) -> list[str]:

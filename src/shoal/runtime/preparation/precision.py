@@ -11,7 +11,7 @@ from shoal.errors import Notice
 from shoal.job import AUTO, Job, published
 from shoal.planners.planning import Fitted
 from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.preparation.slots import Slot, on_this_machine
+from shoal.runtime.preparation.slots import Slot, slots_of
 
 WITHOUT_LOSS_SCALING = ("experts", "pools")
 """Planners whose plans refuse float16."""
@@ -61,7 +61,7 @@ def own_precision(job: Job, cluster: Cluster) -> str:
     """The precision in which the workers of `cluster`, which is this machine, compute; float32 if they differ."""
     if job.run.precision != AUTO:
         return job.run.precision
-    workers = [*zip(cluster.devices, on_this_machine(len(cluster.devices)), strict=True)]
+    workers = [*zip(cluster.devices, slots_of(cluster), strict=True)]
     if all(_has_bfloat16(device.kind, slot) for device, slot in workers):
         return "bfloat16"
     float16 = all(device.kind != "cpu" and slot.gpu is not None and slot.gpu.float16 for device, slot in workers)

@@ -10,20 +10,15 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.cluster import Cluster
 from shoal.core import loading, resolution
-from shoal.core.checks import (
-    check_recomputation,
-    with_checked_execution,
-    with_checked_model,
-    without_unreachable_losses,
-)
+from shoal.core.checks import with_checked_model
 from shoal.core.loading import with_steps
-from shoal.core.plan import Plan
+from shoal.core.plan import MemorySettings, Plan
 from shoal.core.state import matrices
 from shoal.core.state.checkpoint import committed
 from shoal.core.tasks import load_task, with_task
@@ -31,15 +26,16 @@ from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.paths import without_local_keys
 from shoal.job.stored import load_stored
-from shoal.planners import planning, sync
+from shoal.planners import planning
 from shoal.planners.sync import traits_of
-from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.loop.resume_checks import refuse_to_resume
 from shoal.runtime.preparation import private_data, relocation, resuming
-from shoal.runtime.preparation.defaults import ample_pool, implied_mixing, open_defaults, whole_or_pooled
+from shoal.runtime.preparation.checked_plans import fit_checked, located
+from shoal.runtime.preparation.defaults import implied_mixing, open_defaults, whole_or_pooled
 from shoal.runtime.preparation.devices import warn_of_unusable_gpus
-from shoal.runtime.preparation.memory_settings import fit_resumed, inherited_row
-from shoal.runtime.preparation.precision import check_precision, fit_here, with_members_precision, with_precision
+from shoal.runtime.preparation.gpu_choice import on_chosen_gpus, stored_cluster
+from shoal.runtime.preparation.memory_settings import inherited_row
+from shoal.runtime.preparation.precision import check_precision, with_members_precision, with_precision
 from shoal.runtime.preparation.resources import Resources, less_launcher, offered, within_limit
 from shoal.runtime.preparation.resuming import Request, World
 from shoal.runtime.preparation.slots import (
@@ -49,7 +45,7 @@ from shoal.runtime.preparation.slots import (
     here,
     named_cluster_file,
     numbered,
-    on_this_machine,
+    slots_of,
     with_threads,
     within_free_memory,
 )
@@ -60,8 +56,6 @@ from shoal.runtime.worlds.fast_links import priced
 from shoal.tasks import Task
 from shoal.utils import heap, limits, registry
 from shoal.utils.files import write_whole
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,7 +119,7 @@ def prepare(
         job_file: or a run's folder; or the result of `request`, which has used `overrides` and `resume`.
         overrides: ``"run.steps=20"``, as given to ``--set``.
         cluster_file: instead of the one that the job names.
-        workers: on this machine alone, without a cluster file; by default one for each GPU, or two.
+        workers: on this machine alone, without a cluster file; by default one for each GPU that helps, or two.
         runs: the folder of all runs; a fresh run gets the next number under its job's name there.
         resume: continue the run that `resuming` finds, or start a fresh one if there is no run.
             The run keeps the defaults it began with (`shoal.job.stored`).
@@ -170,12 +164,11 @@ def prepare(
     written_job = located(written_job, partial(with_task, written_job))
     located(written_job, partial(check_task, written_job))
     job = _with_checked_model(written_job, requested, world, progress)
-    job, cluster = _adapted_to_devices(job, cluster, worker_slots, resources, world)
 
     has_gpus = any(device.kind != "cpu" for device in cluster.devices)
     memory_varies = world in ("processes", "open") and (has_gpus or not (named_cluster or resources.memory_bytes))
 
-    def fit(job: Job) -> planning.Fitted:
+    def fit(job: Job, cluster: Cluster) -> planning.Fitted:
         job = open_defaults(job) if elastic else job
         settled_job = settle(with_members_precision(job) if world == "open" else job, cluster)
         stored = requested.stored if memory_varies else None
@@ -184,7 +177,20 @@ def prepare(
             settled_job, cluster, hosted=world == "open", stored=stored, row_limit=row, judge=judge, progress=progress
         )
 
-    fitted = whole_or_pooled(job, fit, stored=requested.stored) if world == "open" else fit(job)
+    def adapted(job: Job, cluster: Cluster) -> tuple[Job, Cluster]:
+        return _adapted_to_devices(job, cluster, _slots_for(cluster, slots, world), resources, world)
+
+    def adapt_and_fit(job: Job, cluster: Cluster) -> planning.Fitted:
+        return fit(*adapted(job, cluster))
+
+    if has_gpus and world in ("processes", "open") and (names or not (named_cluster or cluster_file or slots)):
+        earlier = stored_cluster(requested.folder)
+        cluster = on_chosen_gpus(job, cluster, workers, resources, adapt_and_fit, earlier=earlier, hosted=bool(names))
+        worker_slots = _slots_for(cluster, slots, world)
+        gpus = min(gpus, len(cluster.devices))
+    job, cluster = adapted(job, cluster)
+    fit_cluster = partial(fit, cluster=cluster)
+    fitted = whole_or_pooled(job, fit_cluster, stored=requested.stored) if world == "open" else fit_cluster(job)
     for note in fitted.notes:
         warnings.warn(note, Notice, stacklevel=2)
     _check_generation(fitted.job, fitted.plan)
@@ -214,7 +220,7 @@ def _slots_for(cluster: Cluster, slots: Sequence[Slot] | None, world: World) -> 
     if world != "virtual" and not slots and devices > limits.PROCESSES:
         problem = f"{devices:,} worker processes would start here, and the limit is {limits.PROCESSES}"
         raise UserError(problem, hint="use fewer workers, or `shoal simulate`")
-    worker_slots = slots or on_this_machine(devices)
+    worker_slots = slots or slots_of(cluster)
     if len(worker_slots) != devices:
         problem = f"{len(worker_slots)} processes were started for a cluster of {devices} devices"
         raise UserError(problem, key="WORLD_SIZE", value=len(worker_slots), hint=f"start {devices}")
@@ -247,50 +253,6 @@ def _adapted_to_devices(
     if world in ("processes", "open"):
         check_precision(job, cluster, slots)
     return job, cluster
-
-
-def fit_checked(
-    job: Job,
-    cluster: Cluster,
-    *,
-    hosted: bool = False,
-    stored: Job | None = None,
-    row_limit: int = 0,
-    judge: planning.Judge | None = None,
-    progress: Callable[[str], None] = lambda phase: None,
-) -> planning.Fitted:
-    """Plan `job`, and plan it again if its stages must run in another mode to equal the whole model.
-
-    Args:
-        stored: as for `fit_resumed`.
-        row_limit: as for `planning.fit`.
-    """
-    if job.run.on_failure == "continue" or hosted:
-        _check_survivable(job, hosted=hosted)
-    job = without_unreachable_losses(job)
-    is_nominal_pool = hosted and is_pooled(job)
-    if is_nominal_pool:
-        cluster = ample_pool(job)
-    elif hosted:
-        cluster = less_launcher(cluster)
-    fit_once = partial(planning.fit, cluster=cluster, judge=judge, progress=progress, row_limit=row_limit)
-    fit = partial(fit_resumed, stored=stored, fit=fit_once)
-    on_gpus = all(device.kind != "cpu" for device in cluster.devices)
-    own_precision = (hosted or on_gpus) and not is_pooled(job)
-    fitted = located(job, partial(fit_here, job, cluster, fit) if own_precision else partial(fit, job))
-    if hosted:
-        fitted = replace(fitted, plan=fitted.plan.with_shortest_rows())
-    if any(segment.recompute for route in fitted.plan.routes for segment in route.segments):
-        located(job, partial(check_recomputation, job))
-    if not (fitted.plan.pipelined or (is_nominal_pool and job.plan.name != "data-parallel")):
-        return fitted
-    progress("checking that the stages equal the whole model")
-    checked = located(
-        job, partial(with_checked_execution, job, "graph" if fitted.plan.runs_operator_graph else "modules")
-    )
-    if checked is job:
-        return fitted
-    return located(job, partial(fit, checked))
 
 
 def _check_all_used(plan: Plan, slots: Sequence[Slot] | None) -> None:
@@ -330,8 +292,15 @@ def _resumed(prepared: Prepared, stored: Job | None) -> Prepared:
         plan = _with_stored_graphs(plan, prepared.cluster, folder)
     if stored is not None and prepared.open and _planned_by(stored) == _planned_by(job):
         with suppress(UserError, ValueError):  # members that merge need the same plan
-            plan = read(folder).plan.with_shortest_rows(plan)
+            plan = _with_memory_of(plan, read(folder).plan)
     return replace(prepared, plan=plan, resume=True, before=stored)
+
+
+def _with_memory_of(new: Plan, stored: Plan) -> Plan:
+    """The `stored` plan of an elastic run, within the memory that the `new` one has found."""
+    if not (new.own or stored.own):
+        return stored.with_shortest_rows(new)
+    return replace(stored, own=new.own or {peer: MemorySettings.of(new, peer, new.micro) for peer in new.peers})
 
 
 def _stored(prepared: Prepared, world: World, *, with_inputs: bool) -> Prepared:
@@ -376,23 +345,6 @@ def _check_generation(job: Job, plan: Plan) -> None:
     if not all(can_generate(route) for route in plan.routes):
         key = "plan.execution" if job.plan.layers is None else "plan.layers"
         raise job.error(key, problem, hint="leave it out")
-
-
-def _check_survivable(job: Job, *, hosted: bool) -> None:
-    """Raise a `UserError` if `job` could not continue after a worker fails, or if `hosted`, a whole machine."""
-    if job.run.collective == "engine":
-        raise job.error("run.collective", "it cannot continue without a failed worker", hint='write "ring" or "auto"')
-    if job.run.fast_links == "always" and not hosted:
-        raise job.error("run.fast_links", "they cannot continue without a failed worker", hint='write "auto"')
-    for part in job.by_mixing:
-        topology, options = registry.split(part.mixing.topology or "")
-        if topology in ("graph", "fmmd") or "links" in options:
-            hint = 'write one that fits any number, such as "one-peer-exponential"'
-            raise part.error("mixing.topology", "it is made for a fixed number of workers", hint=hint)
-    if job.plan.name == "manual":
-        raise job.error("plan.name", "it names devices, which may fail", hint='write "op-fence"')
-    if job.plan.name == "experts":
-        sync.check_open(job)
 
 
 def load(
@@ -450,16 +402,6 @@ def read(folder: RunFolder) -> Prepared:
     return Prepared(
         job=job, cluster=cluster, plan=plan, folder=folder, open=network.root.is_dir(), joined=network.joined
     )
-
-
-def located(job: Job, make: Callable[[], T]) -> T:
-    """Call `make`, adding the location in the job file to any error about a job key."""
-    try:
-        return make()
-    except UserError as error:
-        if error.file is not None or error.key is None:
-            raise
-        raise job.error(error.key, error.problem, hint=error.hint) from error
 
 
 def _with_stored_graphs(plan: Plan, cluster: Cluster, folder: RunFolder) -> Plan:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from shoal import cluster as clusters
 from shoal.cluster import Cluster
+from shoal.cluster.cards import with_speeds_of
 from shoal.cluster.local import gathered
 from shoal.errors import UserError
 from shoal.job import Job
@@ -74,11 +75,23 @@ class Slot:
         return self.gpus[self.local % len(self.gpus)] if self.gpus else None
 
 
-def on_this_machine(workers: int | None = None) -> list[Slot]:
-    """Slots for `workers` on this machine: by default one per GPU, or `DEFAULT_WORKERS`."""
+def on_this_machine(workers: int | None = None, gpu_names: Sequence[str] = ()) -> list[Slot]:
+    """Slots for `workers` on this machine: by default one per GPU, or `DEFAULT_WORKERS`.
+
+    Args:
+        gpu_names: the GPUs to use, if all of them are here.
+    """
     here = Slot.here()
+    visible = {gpu.name: gpu for gpu in here.gpus}
+    if gpu_names and visible.keys() >= {*gpu_names}:
+        here = replace(here, gpus=tuple(visible[name] for name in gpu_names))
     count = workers or len(here.gpus) or DEFAULT_WORKERS
     return [replace(here, local=n) for n in range(count)]
+
+
+def slots_of(cluster: Cluster) -> list[Slot]:
+    """The slots of the workers of `cluster`, which is this machine."""
+    return on_this_machine(len(cluster.devices), [device.gpu for device in cluster.devices])
 
 
 def numbered(slots: Sequence[Slot], kinds: Sequence[str]) -> list[Slot]:
@@ -92,7 +105,8 @@ def numbered(slots: Sequence[Slot], kinds: Sequence[str]) -> list[Slot]:
 
 
 def cluster_for(slots: Sequence[Slot]) -> Cluster:
-    """A cluster with one worker per slot, on its GPU if it has one. All get the smallest share of main memory."""
+    """A cluster with one worker per slot, on its GPU and with that card's speeds if it has one. All get the smallest
+    share of main memory."""
     slots = numbered(slots, [""] * len(slots))
     machines = list(dict.fromkeys(slot.machine for slot in slots))
     sharing = sharers(slots)
@@ -102,7 +116,9 @@ def cluster_for(slots: Sequence[Slot]) -> Cluster:
     ]
     workers = Counter(slot.machine for slot in slots)
     least = min(slot.memory_bytes / workers[slot.machine] for slot in slots)
-    return gathered([machines.index(slot.machine) for slot in slots], shares, main_bytes=least)
+    cluster = gathered([machines.index(slot.machine) for slot in slots], shares, main_bytes=least)
+    pairs = zip(shares, cluster.devices, strict=True)
+    return replace(cluster, devices=tuple(with_speeds_of(gpu, device) if gpu else device for gpu, device in pairs))
 
 
 def within_free_memory(cluster: Cluster) -> Cluster:
@@ -177,12 +193,11 @@ def gpu_count(cluster: Cluster, slots: Sequence[Slot], *, ours: bool) -> int:
     return len(sharers([slot for slot, device in zip(slots, cluster.devices, strict=True) if device.kind != "cpu"]))
 
 
-def here(names: Sequence[str]) -> Cluster:
-    """A cluster of local workers with these names."""
-    cluster = within_free_memory(cluster_for(on_this_machine(len(names))))
-    return replace(
-        cluster, devices=tuple(replace(d, name=name) for d, name in zip(cluster.devices, names, strict=True))
-    )
+def here(names: Sequence[str], gpu_names: Sequence[str] = ()) -> Cluster:
+    """A cluster of local workers with these names, and on these GPUs if any are named."""
+    cluster = within_free_memory(cluster_for(on_this_machine(len(names), gpu_names)))
+    workers = zip(cluster.devices, names, gpu_names or [""] * len(names), strict=True)
+    return replace(cluster, devices=tuple(replace(device, name=name, gpu=gpu) for device, name, gpu in workers))
 
 
 def with_threads(job: Job, slots: Sequence[Slot]) -> Job:

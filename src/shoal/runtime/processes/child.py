@@ -46,7 +46,7 @@ Say = Callable[[Message], None]
 
 def work(root: str, peer: str, options: Sequence[str], send: Say) -> Outcome:
     """Run the worker `peer` of the run in the folder `root`."""
-    from shoal.runtime.preparation.devices import torch_device
+    from shoal.runtime.preparation.devices import keep_to_named_gpus, torch_device
     from shoal.runtime.preparation.prepare import read
     from shoal.runtime.processes.session import run_session
     from shoal.runtime.worker import RunFolder
@@ -54,6 +54,7 @@ def work(root: str, peer: str, options: Sequence[str], send: Say) -> Outcome:
 
     prctl.set_process_name(peer)
     prepared = replace(read(RunFolder(Path(root))), resume="--resume" in options)
+    keep_to_named_gpus(prepared.cluster)
     device = torch_device(prepared.cluster, peer, played="--played" in options)
     member = None
     if "--open" in options:

@@ -10,8 +10,9 @@ from shoal.cluster import Cluster
 from shoal.errors import Notice, UserError
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.members.fitting import fitted
+from shoal.runtime.preparation.checked_plans import fit_checked
 from shoal.runtime.preparation.memory_settings import reopened
-from shoal.runtime.preparation.prepare import Prepared, cannot_write, fit_checked, texts, write
+from shoal.runtime.preparation.prepare import Prepared, cannot_write, texts, write
 from shoal.runtime.processes.messages import OUT_OF_MEMORY
 from shoal.runtime.processes.processes import Ending
 from shoal.runtime.roster.credentials import NetworkFolder
@@ -61,7 +62,7 @@ def _reduced(cluster: Cluster, planned: Mapping[str, float], share: float) -> Cl
 def _replanned(prepared: Prepared, cluster: Cluster) -> Prepared | None:
     """The members of a pool plan for themselves. Other members keep the job that they share."""
     job = prepared.job
-    row = max(prepared.plan.planned_rows, default=0)
+    row = max((row for peer in prepared.workers for row in prepared.plan.for_worker(peer).planned_rows), default=0)
     smaller = replace(prepared, cluster=cluster, resume=True)
     if prepared.open and is_pooled(job):
         return smaller

@@ -93,7 +93,7 @@ def run_session(
         UserError: the GPU fails its self-test, or the members of an elastic run have rejected this machine.
     """
     job = prepared.job
-    plan = prepared.plan
+    plan = prepared.plan.for_worker(peer)
     own_device = prepared.cluster.device(peer)
     if only_chat:  # as a run that is stopped at once, so that it neither evaluates nor saves
         job = job.with_values({"run.steps": job.run.steps + 1, "run.on_failure": "stop", "run.serve": True})

@@ -168,7 +168,7 @@ async def work(
     if is_shared(job):
         channel = channel or ProcessChannel(int(job.model.args["size"]))
         script = Script(world, job, channel, should_stop=should_stop, ends_run=ends_run)
-    take_part = partial(_take_part, world, job, plan, script)
+    take_part = partial(_take_part, world, job, plan.for_worker(world.me), script)
     outcome = await take_part(run_options, history)
     return await ResultKeeper(world, job, run_options, take_part, history).keep(outcome)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +23,10 @@ from shoal.job.paths import value_of
 from shoal.models import dequantized, freezing, hugging_face, lora
 from shoal.models.untrained_tokens import output_head, untrained
 from shoal.runtime.preparation.arrangement import Arranger
+from shoal.runtime.preparation.checked_plans import has_own_plans
 from shoal.runtime.preparation.choices.draft import Draft
-from shoal.runtime.preparation.holding import FROZEN, Holder, kernel_hints, this_machine
+from shoal.runtime.preparation.gpu_choice import may_choose
+from shoal.runtime.preparation.holding import FROZEN, Holder, has_several_gpus, kernel_hints, this_machine
 from shoal.runtime.preparation.slots import Slot
 from shoal.tasks import Task
 from shoal.tasks._families import Policy
@@ -145,18 +148,25 @@ def keep_arrangement(draft: Draft, resumed: Job) -> None:
             draft.default(key, value_of(resumed, key), "as in the run that is resumed")
 
 
-def choose_arrangement(draft: Draft, workers: int | None, memory_bytes: float | None, *, must_fit: bool) -> None:
+def choose_arrangement(
+    draft: Draft, workers: int | None, memory_bytes: float | None, *, must_fit: bool, hosted: bool
+) -> None:
     """A job with a cluster file or with a planner that cuts the model is not meant for this machine alone."""
     job = draft.job()
     if job.cluster is not None or job.plan.name != "data-parallel":
         return
     may_quantise = job.model.adapt.name == "lora" and not draft.has(FROZEN)
+    may_split = not draft.has("plan.name") and workers != 1
     with warnings.catch_warnings(action="ignore", category=Notice):  # the run shows those that hold
         job = with_steps(with_checked_model(job))
         machine = this_machine(job, workers, memory_bytes)
         try:
             holder = Holder(Arranger(job))
-            decision = holder.decide(machine, may_quantise=may_quantise, may_split=not draft.has("plan.name"))
+            decide = holder.decide
+            if has_several_gpus(machine):
+                uses_all = not (may_choose(workers) and has_own_plans(job, hosted=hosted))
+                decide = partial(holder.decide_among, hosted=hosted, uses_all=uses_all)
+            decision = decide(machine, may_quantise=may_quantise, may_split=may_split)
         except UserError:
             return  # the run reports it, unless it only lacked the weights
         if must_fit and not decision.fits:
