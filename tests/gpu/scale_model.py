@@ -4,6 +4,9 @@ The model is `NARROWER` times as narrow as an 8B model, and so are its rank and 
 1 / `SHALLOWER` of the layers. Weights, adapters, saved activations and caches then all shrink by `SCALE`, and so do the
 machine's memory and Shoal's constants for sizes. One layer's working memory is `SHALLOWER` times too large.
 
+Cards take CUDA's branches (`gpu.streams`), and Apple's GPU those of MPS. What the runtimes take is assumed here, apart
+from Shoal's own figures.
+
 Each process counts its own tensors. It writes a line to `LOG` after each step, and one for each refused allocation.
 """
 
@@ -11,6 +14,7 @@ import json
 import os
 import sys
 import threading
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,9 +22,10 @@ from types import SimpleNamespace
 import torch
 from torch import Tensor, nn
 
-from gpu import stand_in, typical
+from gpu import stand_in, streams, typical
 from gpu.ledger import Ledger
 from shoal.cluster import cards
+from shoal.compress import _device
 from shoal.core import costs, rows
 from shoal.core.graph import fake_tensors
 from shoal.inference import answer_memory
@@ -59,11 +64,20 @@ PRETRAINING = {
 }
 """The model of ``shoal pretrain --size 560M``. It keeps half of its layers, since it has little memory to spare."""
 LOG = "memory.jsonl"
+CONTEXT_BYTES = 550e6
+"""What a process takes of a GPU's memory beside its tensors."""
+PROCESS_BYTES = 380e6
+DRIVER_BYTES = 670e6
+"""What Python, torch and transformers take of the main memory, and the GPU's libraries once it is used."""
+MACOS_BYTES = 3.5e9
+"""What macOS and a few programs still take once their pages are compressed."""
+PREFIX = "Stand-in for "
 
 local = sys.modules["shoal.cluster.local"]  # the package has a function of this name
 
 _SIZES = {
     overhead: ["MINIATURE", "TORCH_BYTES", "TRANSFORMERS_BYTES", "KERNEL_BYTES", "CONTEXT_BYTES", "DRIVER_BYTES"],
+    cgroups: ["MACOS_BYTES"],
     costs: ["MAPPED_BYTES"],
     devices: ["WSL_PINNED_BYTES"],
     fake_tensors: ["LARGE_BYTES"],
@@ -80,6 +94,7 @@ _LENGTHS = {
     batching: ["MOST_PADDING", "HEADROOM"],
     head: ["_LEAST_WORDS"],
     jobs: ["FUSED_PASS_TOKENS"],
+    kernels: ["SHAPE_STEP"],
     quantize: ["_SLICE"],
     rows: ["LONGEST_ROW"],
 }
@@ -91,32 +106,61 @@ _libraries = []
 
 def install(name, scale=SCALE):
     """Make this process, and those forked from it, the machine of this name, with 1 / `scale` of its memory."""
-    machine = typical.MACHINES[name]
+    machine = typical.ALL_MACHINES[name]
     log = Path(LOG).resolve()
     _shrink_constants(scale)
-    card_free_bytes = typical.CARD_FREE * machine.card_bytes / scale
-    main_free_bytes = 1e9 * machine.free_gb / scale
-    runtime_bytes = overhead.TORCH_BYTES + overhead.TRANSFORMERS_BYTES + overhead.DRIVER_BYTES
-    os.environ["STAND_IN_MEMORY"] = str(machine.card_bytes / scale)
-    os.environ["STAND_IN_FREE"] = str(card_free_bytes)
-    os.environ["STAND_IN_USABLE"] = str(card_free_bytes - overhead.CONTEXT_BYTES)
-    os.environ["STAND_IN_BFLOAT16"] = str(int(machine.card.bfloat16))
-    stand_in.install()
+    _install_cards(machine, scale)
     stand_in.memory.error = partial(_refusal, log, torch.OutOfMemoryError)
-    main = Ledger("main memory", partial(_refusal, log, MemoryError), main_free_bytes - runtime_bytes)
+    main = Ledger("main memory", partial(_refusal, log, MemoryError), (main_bytes(machine) - PROCESS_BYTES) / scale)
     pinned = Ledger("pinned memory", partial(_refusal, log, RuntimeError), machine.pinned_bytes / scale)
 
+    def load_driver():
+        main.limit_bytes -= DRIVER_BYTES / scale
+
+    stand_in.rules.on_first_use = load_driver
     cgroups.memory_bytes = lambda: 1e9 * machine.main_gb / scale
-    cgroups.free_memory_bytes = lambda: main_free_bytes
+    cgroups.free_memory_bytes = lambda: 1e9 * machine.free_gb / scale
     devices.system = SimpleNamespace(IS_WINDOWS=machine.system == "Windows", is_wsl=lambda: machine.system == "WSL")
-    _replace(cards, "find_card", lambda name, find=cards.find_card: machine.card if name == "Stand-in" else find(name))
-    _compute_like_cuda()
-    _compile_like_cuda()
-    _count_pinned(pinned)
+    if machine.is_mac:
+        _replace(devices, "shares_host_memory", lambda kind: kind == stand_in.KIND)
+    else:
+        _compute_like_cuda()
+        _compile_like_cuda()
+        _stream_like_cuda(pinned)
     torch.set_num_threads(1)  # OpenMP's threads would not survive the forks that follow
     quantize._by_leading_bits()  # a table of a fixed size
-    _count_host_tensors(main)
+    _count_host_tensors(main, pinned)
     _log_steps(log, {"card": stand_in.memory, "main": main, "pinned": pinned})
+
+
+def main_bytes(machine):
+    """What all of Shoal's workers can really get of the main memory."""
+    return 1e9 * machine.main_gb - MACOS_BYTES if machine.is_mac else 1e9 * machine.free_gb
+
+
+def _install_cards(machine, scale):
+    """With their speeds, a step takes 1 / `scale` of its real time."""
+    settings = {
+        "MODEL": lambda gpu: PREFIX + gpu.model,
+        "MEMORY": lambda gpu: gpu.memory_bytes / scale,
+        "FREE": lambda gpu: machine.card_free * gpu.memory_bytes / scale,
+        "USABLE": lambda gpu: (machine.card_free * gpu.memory_bytes - CONTEXT_BYTES) / scale,
+        "BFLOAT16": lambda gpu: int(gpu.bfloat16),
+    }
+    for name, value_of in settings.items():
+        os.environ[f"STAND_IN_{name}"] = ",".join(str(value_of(gpu)) for gpu in machine.gpus)
+    stand_in.install()
+
+    def limit(fraction, index):  # only MPS counts what the driver takes
+        driver_bytes = CONTEXT_BYTES if machine.is_mac else 0.0
+        stand_in.rules.allowed_bytes = (fraction * machine.gpus[index].memory_bytes - driver_bytes) / scale
+
+    torch.get_device_module(stand_in.KIND).set_per_process_memory_fraction = limit
+    slowed = {
+        PREFIX + card.name: replace(card, float32_tflops=card.float32_tflops / NARROWER) for card in machine.cards
+    }
+    _replace(cards, "find_card", lambda name, find=cards.find_card: slowed.get(name) or find(name))
+    _replace(cards, "LAUNCH_S", cards.LAUNCH_S / NARROWER**2)
 
 
 def _shrink_constants(scale):
@@ -167,41 +211,46 @@ def _fused_attention(query, key, value, mask=None, dropout=0.0, is_causal=False,
     return kernel(query, key, value, dropout, is_causal, attn_mask=mask, scale=scale)[0]
 
 
-def _count_pinned(ledger):
-    def unlock(self, tensors):
-        for tensor in tensors:
-            ledger.resize(tensor.untyped_storage(), 0)
-        tensors.clear()
-
-    gpu.SerialGpu.lock = lambda self, tensor: ledger.resize(tensor.untyped_storage(), tensor.nbytes)
-    gpu.SerialGpu.unlock = unlock
+def _stream_like_cuda(pinned):
+    """The stand-in has no generators of its own, so codecs go on drawing from the host's."""
+    streams.install(pinned)
+    without_generators = _device.has_streams
+    _replace(gpu, "has_streams", lambda device: device.type == stand_in.KIND)
+    _device.has_streams = without_generators
 
 
 class _HostTensors(DispatchMode):
     supports_higher_order_operators = True
 
-    def __init__(self, ledger):
+    def __init__(self, main, pinned):
         super().__init__()
-        self._ledger = ledger
+        self._main = main
+        self._pinned = pinned
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
-        result = func(*args, **(kwargs or {}))
+        kwargs = kwargs or {}
+        if kwargs.get("pin_memory"):
+            result = func(*args, **kwargs | {"pin_memory": False})
+            storage = result.untyped_storage()
+            self._pinned.resize(storage, 1 << max(0, storage.nbytes() - 1).bit_length())  # as torch rounds it
+        else:
+            result = func(*args, **kwargs)
         for tensor in result if isinstance(result, list | tuple) else [result]:
             if type(tensor) in (Tensor, nn.Parameter) and tensor.is_cpu and tensor.layout == torch.strided:
-                self._ledger.add(tensor.untyped_storage())
+                self._main.add(tensor.untyped_storage())
         return result
 
 
-def _count_host_tensors(ledger):
+def _count_host_tensors(main, pinned):
     """A dispatch mode belongs to a thread, so every thread gets one."""
     bootstrap = threading.Thread._bootstrap_inner
 
     def counted(thread):
-        with _HostTensors(ledger):
+        with _HostTensors(main, pinned):
             bootstrap(thread)
 
     threading.Thread._bootstrap_inner = counted
-    _HostTensors(ledger).__enter__()
+    _HostTensors(main, pinned).__enter__()
 
 
 def _log_steps(log, ledgers):
@@ -211,7 +260,7 @@ def _log_steps(log, ledgers):
     async def logged(training, done):
         if training.world.numeric:
             sizes = {name: [each.held_bytes, each.peak_bytes, each.limit_bytes] for name, each in ledgers.items()}
-            _append(log, {"step": done, **sizes})
+            _append(log, {"step": done, "index": stand_in.rules.card, **sizes})
         await after_step(training, done)
 
     Training._after_step = logged

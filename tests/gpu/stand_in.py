@@ -13,18 +13,22 @@ Environment:
 * With ``STAND_IN_BFLOAT16=0`` the device does not claim native bfloat16.
 * ``STAND_IN_MEMORY`` is the bytes that it reports, ``STAND_IN_FREE`` those that it reports as free, and
   ``STAND_IN_USABLE`` those beyond which it runs out of memory.
+* ``STAND_IN_MODEL`` is its product name. Several, with commas, give several cards, of which a process may use one. The
+  variables for bytes and bfloat16 then have a value for each.
 * ``STAND_IN_QUEUE_S`` is how long its queue takes to drain.
 """
 
 from __future__ import annotations
 
 import ctypes
+import math
 import os
 import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cache, partial
 from types import SimpleNamespace
 from typing import Any
@@ -50,11 +54,17 @@ calls = Counter[str]()
 """Operator → how often it ran. "read" counts the transfers to the host, each of which waits for a real GPU."""
 memory = Ledger("the stand-in", torch.OutOfMemoryError)
 """Its tensors, if ``STAND_IN_USABLE`` is set."""
+rules = SimpleNamespace(takes_turns=True, card=None, allowed_bytes=math.inf, on_first_use=lambda: None)
+"""Whether threads must take turns; the index of the card that this process uses, the limit that it has set, and what
+happens when it begins to use one."""
 
+_selected = threading.local()
 _C: Any = torch._C
 _aten = torch.ops.aten
 _CPU_KEYS = _C.DispatchKeySet(_C.DispatchKey.CPU)
-_DLPACK_DEVICE_OFFSET, _DLPACK_EXTENSION = 8, 12
+_DLPACK_DEVICE_OFFSET = 8
+_DLPACK_INDEX_OFFSET = 12
+_DLPACK_EXTENSION = 12
 _CAPSULE_POINTER = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)(
     ("PyCapsule_GetPointer", ctypes.pythonapi)
 )
@@ -74,15 +84,23 @@ class _Backend(backend_registration._DummyBackendModule):
 
     Event = _Event
 
+    def device_count(self) -> int:
+        return len(os.environ.get("STAND_IN_MODEL", "").split(","))
+
+    def current_device(self) -> int:
+        return index_of(None)
+
     def get_device_properties(self, index: int) -> SimpleNamespace:
-        bfloat16 = os.environ.get("STAND_IN_BFLOAT16") != "0"
-        memory = float(os.environ.get("STAND_IN_MEMORY", MEMORY_BYTES))
-        return SimpleNamespace(name="Stand-in", total_memory=memory, has_bfloat16_conversions=bfloat16)
+        return SimpleNamespace(
+            name=_setting("MODEL", index) or "Stand-in",
+            total_memory=float(_setting("MEMORY", index) or MEMORY_BYTES),
+            has_bfloat16_conversions=_setting("BFLOAT16", index) != "0",
+        )
 
     def mem_get_info(self, index: int) -> tuple[float, float]:
-        if "STAND_IN_FREE" not in os.environ:
+        if (free := _setting("FREE", index)) is None:
             raise RuntimeError("the stand-in does not know its free memory")
-        return float(os.environ["STAND_IN_FREE"]), self.get_device_properties(index).total_memory
+        return float(free), self.get_device_properties(index).total_memory
 
     def get_amp_supported_dtype(self) -> list[torch.dtype]:
         return [torch.bfloat16, torch.float16]
@@ -100,6 +118,40 @@ class _Backend(backend_registration._DummyBackendModule):
         pass
 
 
+def _setting(name: str, index: int) -> str | None:
+    values = os.environ.get(f"STAND_IN_{name}")
+    return None if values is None else values.split(",")[index]
+
+
+def index_of(device: torch.device | None) -> int:
+    """The card that `device` names, or else the calling thread's current one."""
+    return getattr(_selected, "index", 0) if device is None or device.index is None else device.index
+
+
+def _select(index: int) -> None:
+    _selected.index = index
+
+
+@contextmanager
+def _selecting(index: int) -> Iterator[None]:
+    before = index_of(None)
+    _select(index)
+    try:
+        yield
+    finally:
+        _select(before)
+
+
+def _use(device: torch.device) -> None:
+    """On a real machine, touching a second card would create a context on it."""
+    index = index_of(device)
+    if rules.card not in (None, index):
+        raise RuntimeError(f"this process computes on card {rules.card}, and has touched card {index}")
+    if rules.card is None:
+        rules.card = index
+        rules.on_first_use()
+
+
 def _is_here(value: object) -> bool:
     return isinstance(value, Tensor) and value.device.type == KIND
 
@@ -114,7 +166,7 @@ def _mapped(function: Callable[[Any], Any], value: Any) -> Any:
 
 
 def _storage_over(host: UntypedStorage) -> UntypedStorage:
-    storage = _C._construct_storage_from_data_pointer(host.data_ptr(), torch.device(KIND, 0), host.nbytes())
+    storage = _C._construct_storage_from_data_pointer(host.data_ptr(), torch.device(KIND, rules.card), host.nbytes())
     storage.host, storage.evicted = host, False
     return storage
 
@@ -122,7 +174,7 @@ def _storage_over(host: UntypedStorage) -> UntypedStorage:
 def _allocate(host: UntypedStorage) -> None:
     """Count the memory of a new tensor."""
     if "STAND_IN_USABLE" in os.environ:
-        memory.limit_bytes = float(os.environ["STAND_IN_USABLE"])
+        memory.limit_bytes = min(rules.allowed_bytes, float(_setting("USABLE", rules.card) or 0))
         memory.add(host)
 
 
@@ -141,6 +193,7 @@ def _on_device(host: Tensor) -> Tensor:
     capsule = _C._to_dlpack(torch.empty(1, dtype=host.dtype))
     address = _CAPSULE_POINTER(capsule, b"dltensor")
     ctypes.c_int.from_address(address + _DLPACK_DEVICE_OFFSET).value = _DLPACK_EXTENSION
+    ctypes.c_int.from_address(address + _DLPACK_INDEX_OFFSET).value = rules.card
     return _point(_C._from_dlpack(capsule), host)
 
 
@@ -156,7 +209,8 @@ def _check(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         raise RuntimeError("no kernel image is available for execution on the device")
     if name in TRANSFERS:
         return
-    if threading.current_thread() is not threading.main_thread() and not gpu._TURN._is_owned():  # type: ignore
+    is_in_turn = threading.current_thread() is threading.main_thread() or gpu._TURN._is_owned()  # type: ignore
+    if rules.takes_turns and not is_in_turn:
         raise RuntimeError(f"{name} was called out of turn, by {threading.current_thread().name}")
 
     def refuse_hosts(value: Any) -> None:
@@ -180,6 +234,8 @@ def _kernel(op: Any, *args: Any, **kwargs: Any) -> Any:
     originals: dict[int, Tensor] = {}
 
     def lower(value: Any) -> Any:
+        if isinstance(value, torch.device) and value.type == KIND:
+            _use(value)
         if not _is_here(value):
             return torch.device("cpu") if isinstance(value, torch.device) else value
         alias = _on_host(value)
@@ -270,6 +326,9 @@ def _add_fused_attention() -> None:
 def install() -> torch.device:
     """Give this process, and those forked from it, the device."""
     backend_registration._setup_privateuseone_for_python_backend(KIND, _Backend())
+    torch.accelerator.current_device_index = partial(index_of, None)
+    torch.accelerator.set_device_index = _select
+    torch.accelerator.device_index = _selecting  # type: ignore
     _register_kernels()
     _replace_what_needs_an_allocator()
     if os.environ.get("STAND_IN_WRONG") == "fused_attention":

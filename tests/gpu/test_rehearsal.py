@@ -28,13 +28,19 @@ RUN = "runs/records/1"
 QUESTION = "w3 w4 w5"
 ANSWER_TOKENS = 8
 CASES = {
-    **{name: (name, ()) for name in typical.MACHINES},
+    **{name: (name, ()) for name in (*typical.MACHINES, *typical.SEVERAL_CARDS, "mac-16")},
     **{f"{name} exact": (name, (typical.EXACT,)) for name in typical.STREAMING},
     "3060-32 offloading": ("3060-32", (typical.EXACT, 'memory={name="window", activations="0 B"}')),
 }
 """The last one offloads activations, as the real shapes do with exact weights."""
 IN_CI = "3060-windows exact"
 """It streams, within a budget of pinned memory, and answers in nf4."""
+USED_CARDS = {"kaggle": {0, 1}, "3070+3060": {0, 1}, "3060+4090": {1}}
+PINNING = ("laptop", "3070+3060")
+"""The machines that stream even in nf4."""
+PINNED_MESSAGE_BYTES = 1e9 / scale_model.SCALE
+"""Between steps, a worker that streams nothing pins less."""
+FEW_STEPS = 2
 
 
 @pytest.fixture(scope="module")
@@ -78,19 +84,28 @@ class Home:
 
 
 @pytest.fixture
-def home(inputs, tmp_path, machine):
+def scale():
+    return scale_model.SCALE
+
+
+@pytest.fixture
+def home(inputs, tmp_path, machine, scale):
     for path in inputs.iterdir():
         (tmp_path / path.name).symlink_to(path)
-    home = Home(tmp_path, machine)
+    home = Home(tmp_path, machine, scale)
     yield home
     for program in home.programs:
         program.kill()
 
 
+def finetuning_words(steps, *settings):
+    words = ["finetune", "model", "records.jsonl", "--steps", steps, "--json"]
+    return words + [f"--set={setting}" for setting in (scale_model.RANK, "run.threads=1", *settings)]
+
+
 def train(home, settings):
     """The summary of a run that is stopped halfway and resumed."""
-    words = ["finetune", "model", "records.jsonl", "--steps", STEPS, "--json"]
-    words += [f"--set={setting}" for setting in (scale_model.RANK, "run.threads=1", *settings)]
+    words = finetuning_words(STEPS, *settings)
     first = home.start(*words)
     for line in first.stdout:
         report = json.loads(line)
@@ -120,12 +135,28 @@ def serve(home):
     return answers, home.finish(server, status=130)[1]
 
 
+def by_card(entries):
+    return {index: [entry for entry in entries if entry["index"] == index] for index in {e["index"] for e in entries}}
+
+
 def check_memory(entries):
-    """What is held between steps stays at its level of the first steps."""
-    assert {entry["step"] for entry in entries} >= {*range(1, STEPS + 1)}
-    for kind in ("card", "main", "pinned"):
-        settled = max(entry[kind][0] for entry in entries if entry["step"] <= SETTLED_AT)
-        assert max(entry[kind][0] for entry in entries) <= 1.01 * settled, kind
+    """What a worker holds between steps stays at its level of the first steps."""
+    for own in by_card(entries).values():
+        assert {entry["step"] for entry in own} >= {*range(1, STEPS + 1)}
+        for kind in ("card", "main", "pinned"):
+            settled = max(entry[kind][0] for entry in own if entry["step"] <= SETTLED_AT)
+            assert max(entry[kind][0] for entry in own) <= 1.01 * settled, kind
+
+
+def check_workers(name, entries):
+    """The expected cards have trained, and their workers' peaks fit into the main memory together."""
+    machine = typical.ALL_MACHINES[name]
+    workers = by_card(entries)
+    assert workers.keys() == USED_CARDS.get(name, {0})
+    kinds = ("main", "card") if machine.is_mac else ("main",)
+    tensor_bytes = sum(max(entry[kind][1] for entry in own) for own in workers.values() for kind in kinds)
+    runtime_bytes = scale_model.PROCESS_BYTES + scale_model.DRIVER_BYTES + machine.is_mac * scale_model.CONTEXT_BYTES
+    assert scale_model.SCALE * tensor_bytes + len(workers) * runtime_bytes <= scale_model.main_bytes(machine)
 
 
 def case(name):
@@ -139,10 +170,11 @@ def test_a_typical_machine_trains_resumes_answers_and_exports(home, machine, set
     assert (summary["status"], summary["step"]) == ("done", STEPS)
     assert [path.name for path in home.folder.glob("*.toml")] == ["records.toml"]
     check_memory(home.entries())
+    check_workers(machine, home.entries())
     frozen = load(home.folder / RUN / "job.toml").model.adapt.frozen
-    assert frozen == ("published" if exact or machine == "4090" else "nf4")
-    is_pinned = any(entry["pinned"][0] for entry in home.entries())
-    assert is_pinned == (exact or machine == "laptop")
+    assert frozen == ("published" if exact or "4090" in machine else "nf4")
+    pins_weights = any(entry["pinned"][0] > PINNED_MESSAGE_BYTES for entry in home.entries())
+    assert pins_weights == (exact or machine in PINNING)
 
     out, notices = home.run("evaluate", RUN, "--max-tokens", ANSWER_TOKENS, "--json")
     scores = json.loads(out)["scores"]
@@ -166,9 +198,38 @@ def test_a_typical_machine_trains_resumes_answers_and_exports(home, machine, set
     assert not torch.equal(*(model.model.layers[0].mlp.up_proj.weight for model in (merged, base)))
 
 
+def train_briefly(home):
+    out, _ = home.run(*finetuning_words(FEW_STEPS, "run.sample=0", "run.eval_batches=1"))
+    assert json.loads(out.splitlines()[-1])["status"] == "done"
+
+
+@pytest.mark.parametrize("machine", ["3070+3060", "mac-16"])
+def test_unequal_cards_and_a_mac_take_their_first_steps(home, machine):
+    train_briefly(home)
+    check_workers(machine, home.entries())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("machine", ["mac-8"])
+def test_a_small_mac_is_refused_with_the_size_of_a_model_that_fits(home):
+    _, notices = home.finish(home.start(*finetuning_words(STEPS)), status=2)
+    assert "take a model of at most" in notices
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scale", [scale_model.SCALE // 64])
+@pytest.mark.parametrize("machine", typical.OCCUPIED)
+def test_a_machine_without_room_for_the_runtime_is_refused_before_it_starts(home):
+    """At this scale the model is small, so that its tensors alone would fit."""
+    _, notices = home.finish(home.start(*finetuning_words(FEW_STEPS)), status=2)
+    assert "memory" in notices
+    assert not (home.folder / RUN).exists()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("host", "friend", "refused"), [("4090", "3060-windows", "3060-16"), ("colab", "3060-16", None)]
+    ("host", "friend", "refused"),
+    [("4090", "3060-windows", "3060-16"), ("colab", "3060-16", None), ("kaggle", "3070+3060", None)],
 )
 def test_unequal_machines_train_together(inputs, machines, started, monkeypatch, host, friend, refused):
     """The first friend streams the host's exact weights, and the second has shorter rows than its host."""
@@ -206,6 +267,7 @@ def test_unequal_machines_train_together(inputs, machines, started, monkeypatch,
         entries = Home(homes[name].home, name).entries()
         assert len(entries) > 2 * SETTLED_AT
         assert [entry for entry in entries if "refused" in entry] == []
+        check_workers(name, entries)
 
 
 PRETRAINING_STEPS = 14

@@ -21,30 +21,25 @@ from shoal.runtime.members.fitting import TooSmall, fitted
 from shoal.runtime.members.needs import needs_text
 from shoal.runtime.preparation import finetuning, holding, slots
 from shoal.runtime.preparation.arrangement import Replica
+from shoal.runtime.preparation.checked_plans import fit_checked
 from shoal.runtime.preparation.choices.draft import Draft
 from shoal.runtime.preparation.defaults import open_defaults
 from shoal.runtime.preparation.precision import with_members_precision, with_precision
-from shoal.runtime.preparation.prepare import fit_checked
 from shoal.runtime.preparation.pretraining import scaling
 from shoal.runtime.preparation.pretraining import settings as pretraining
-from shoal.utils import devices, registry
-from shoal.utils.devices import GpuInfo
+from shoal.utils import registry
 from shoal.utils.files import Source
 
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("typical plans")]
 
 GUIDE = Path(__file__).parents[2] / "docs/reference/platforms.md"
-CASES = [*((name, False) for name in typical.MACHINES), ("3060-32", True)]
+CASES = [*((name, False) for name in typical.MACHINES), ("3060-32", True), ("mac-16", False)]
 
 
 @contextmanager
 def on(machine):
-    """This process sees the memory and the card of `machine`."""
-    card = GpuInfo("card", machine.card_bytes, bfloat16=machine.card.bfloat16, model=machine.card_name)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(devices, "_free_bytes", lambda gpu: typical.CARD_FREE * gpu.memory_bytes)
-        slot = replace(slots.Slot.here(), gpus=(devices.with_free_memory(card),), memory_bytes=1e9 * machine.free_gb)
-        patch.setattr(slots.Slot, "here", lambda: slot)
+    """This process sees `machine`, which has one card."""
+    with typical.on(machine):
         yield slots.here(["worker"])
 
 
@@ -76,7 +71,7 @@ def runs(tmp_path_factory):
     typical.write_records(folder / "records.jsonl", 200)
     with pytest.MonkeyPatch.context() as patch, resolution.resolving():
         patch.chdir(folder)
-        yield {(name, exact): planned(typical.MACHINES[name], *[typical.EXACT] * exact) for name, exact in CASES}
+        yield {(name, exact): planned(typical.ALL_MACHINES[name], *[typical.EXACT] * exact) for name, exact in CASES}
 
 
 def table_row(name, exact, run):
@@ -86,7 +81,7 @@ def table_row(name, exact, run):
     place = "streamed" if strategy == "window" else "on the card"
     activations = ["checkpointed"] * segment.recompute + ["offloaded"] * ("reserve" in options)
     cells = [
-        typical.MACHINES[name].title + ", exact weights" * exact,
+        typical.ALL_MACHINES[name].title + ", exact weights" * exact,
         f"{weights}, {place}",
         ", ".join(activations) or "kept",
         f"{passes_per_step(run.job, run.plan, 'worker', 'cuda'):.1f}",
@@ -113,7 +108,7 @@ def check_guide(head, rows):
 def test_weights_stay_on_every_card_of_12_gb_or_more(runs):
     for name, machine in typical.MACHINES.items():
         run = runs[name, False]
-        assert (run.plan.routes[0].segments[0].memory == "resident") == (machine.card.memory_gib >= 12)
+        assert (run.plan.routes[0].segments[0].memory == "resident") == (machine.cards[0].memory_gib >= 12)
         assert run.job.model.adapt.frozen == ("published" if name == "4090" else "nf4")
         assert f"--set {holding.FROZEN}=" in run.reason
         assert ("streams them exactly" in run.reason) == (name in typical.STREAMING)
@@ -136,7 +131,7 @@ def test_a_friend_can_join_unless_the_invitation_says_otherwise(runs):
         needs = needs_text(run.job, run.plan)
         card_gb, main_gb = map(float, re.findall(r"([\d.]+) GB (?:of )?free", needs))
         for name, friend in typical.MACHINES.items():
-            is_admitted = typical.CARD_FREE * friend.card_bytes >= 1e9 * card_gb or friend.free_gb >= main_gb
+            is_admitted = friend.card_free * friend.gpus[0].memory_bytes >= 1e9 * card_gb or friend.free_gb >= main_gb
             refusal = refusal_of(run, friend)
             assert bool(refusal) != is_admitted, (host, name, needs, refusal)
             if refusal:
@@ -162,6 +157,16 @@ def test_a_laptop_with_less_free_memory_is_told_of_a_model_that_fits(runs):
     assert planned(laptop, model="4B").plan.routes[0].segments[0].memory == "resident"
 
 
+@pytest.mark.slow
+def test_a_small_mac_is_told_of_a_model_that_fits(runs):
+    mac = typical.MACS["mac-8"]
+    with pytest.raises(UserError, match=r"more GPU memory than is free here.* at most 2\.5 billion parameters"):
+        planned(mac)
+    typical.write_outline(Path("2.5B"), typical.QWEN3_8B | {"hidden_size": 2048, "intermediate_size": 5120})
+    run = planned(mac, model="2.5B")
+    assert run.plan.costs.memory_bytes < 4.4e9
+
+
 @pytest.fixture(scope="module")
 def recipe():
     return pretraining.recipe_for(Draft(Source(raw={})), scaling.shape_for(560e6))
@@ -177,7 +182,7 @@ def pretraining_row(recipe, name, hosted):
         fit = fit_checked(job, cluster, hosted=hosted)
     (segment,) = fit.plan.routes[0].segments
     (device,) = cards.homes(
-        [machine.card], 2.5e6, layers=recipe.shape.layers, operators=cards.OPERATORS_PER_NEW_LAYER
+        machine.cards, 2.5e6, layers=recipe.shape.layers, operators=cards.OPERATORS_PER_NEW_LAYER
     ).devices
     cells = [
         machine.title,

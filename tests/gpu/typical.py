@@ -3,50 +3,89 @@
 import json
 import math
 import random
+from contextlib import contextmanager
 from dataclasses import dataclass
 
+import pytest
 import tokenizers
 import transformers
 
-from shoal.cluster.cards import find_card
+from shoal.cluster.cards import Card, find_card
+from shoal.runtime.preparation import slots
+from shoal.utils import cgroups, devices
+from shoal.utils.devices import GpuInfo
 
 CARD_FREE = 0.93
 """The rest of a card's memory is the driver's and the screen's."""
+METAL_SHARE = 2 / 3
+"""Of a small Mac's memory, which Metal recommends for its GPU."""
+APPLE = "Apple GPU"
 
 
 @dataclass(frozen=True)
 class Machine:
-    """`main_gb` is what the operating system has, and `free_gb` what other programs leave of that."""
+    """`main_gb` is what the operating system has, and `free_gb` what it reports as left by other programs."""
 
     title: str
-    card_name: str
+    card_names: tuple[str, ...]
     main_gb: float
     free_gb: float
     system: str = "Linux"
+    card_free: float = CARD_FREE
 
     @property
-    def card(self):
-        return find_card(self.card_name)
+    def is_mac(self):
+        return self.system == "macOS"
 
     @property
-    def card_bytes(self):
-        return self.card.memory_gib * 2**30
+    def cards(self):
+        apple = Card(APPLE, 2.6, METAL_SHARE * self.main_gb * 1e9 / 2**30)
+        return [apple if name == APPLE else find_card(name) for name in self.card_names]
+
+    @property
+    def gpus(self):
+        """As torch would describe them."""
+        return tuple(
+            GpuInfo(
+                f"card-{index}",
+                card.memory_gib * 2**30,
+                bfloat16=card.bfloat16,
+                kind="mps" if self.is_mac else "cuda",
+                index=index,
+                model=card.name,
+            )
+            for index, card in enumerate(self.cards)
+        )
 
     @property
     def pinned_bytes(self):
         """Beyond this, the system refuses to pin memory."""
-        return {"Linux": math.inf, "Windows": 0.5e9 * self.main_gb, "WSL": 2**30}[self.system]
+        return {"Linux": math.inf, "Windows": 0.5e9 * self.main_gb, "WSL": 2**30, "macOS": 0}[self.system]
 
 
 MACHINES = {
-    "colab": Machine("T4 on Colab, 12 GB", "T4", 12, 10.5),
-    "laptop": Machine("laptop's RTX 4060, 16 GB, Windows", "RTX 4060", 16, 11, "Windows"),
-    "3060-16": Machine("RTX 3060, 16 GB", "RTX 3060", 16, 12),
-    "3060-32": Machine("RTX 3060, 32 GB", "RTX 3060", 32, 28),
-    "3060-windows": Machine("RTX 3060, 32 GB, Windows", "RTX 3060", 32, 25, "Windows"),
-    "3060-wsl": Machine("RTX 3060, WSL with 26 of 32 GB", "RTX 3060", 26, 25, "WSL"),
-    "4090": Machine("RTX 4090, 32 GB", "RTX 4090", 32, 28),
+    "colab": Machine("T4 on Colab, 12 GB", ("T4",), 12, 10.5),
+    "laptop": Machine("laptop's RTX 4060, 16 GB, Windows", ("RTX 4060",), 16, 11, "Windows"),
+    "3060-16": Machine("RTX 3060, 16 GB", ("RTX 3060",), 16, 12),
+    "3060-32": Machine("RTX 3060, 32 GB", ("RTX 3060",), 32, 28),
+    "3060-windows": Machine("RTX 3060, 32 GB, Windows", ("RTX 3060",), 32, 25, "Windows"),
+    "3060-wsl": Machine("RTX 3060, WSL with 26 of 32 GB", ("RTX 3060",), 26, 25, "WSL"),
+    "4090": Machine("RTX 4090, 32 GB", ("RTX 4090",), 32, 28),
 }
+SEVERAL_CARDS = {
+    "kaggle": Machine("two T4s on Kaggle, 32 GB", ("T4", "T4"), 32, 29),
+    "3070+3060": Machine("RTX 3070 and 3060, 32 GB", ("RTX 3070", "RTX 3060"), 32, 28),
+    "3060+4090": Machine("RTX 3060 and 4090, 32 GB", ("RTX 3060", "RTX 4090"), 32, 28),
+}
+MACS = {
+    "mac-16": Machine("Mac, 16 GB", (APPLE,), 17.18, 5.5, "macOS", card_free=1.0),
+    "mac-8": Machine("Mac, 8 GB", (APPLE,), 8.59, 2.3, "macOS", card_free=1.0),
+}
+OCCUPIED = {
+    "full card": Machine("RTX 3060 that a game fills", ("RTX 3060",), 32, 28, card_free=0.04),
+    "full memory": Machine("RTX 3060, with 1 GB of main memory left", ("RTX 3060",), 16, 1.0),
+}
+ALL_MACHINES = MACHINES | SEVERAL_CARDS | MACS | OCCUPIED
 STREAMING = ("3060-32", "3060-windows", "3060-wsl")
 """The machines that also train the exact weights, which do not fit on their card."""
 EXACT = "model.adapt.frozen=published"
@@ -75,6 +114,19 @@ _TEMPLATE = (
     "{% if add_generation_prompt %}assistant {% endif %}"
 )
 _TEMPLATE_TOKENS = 4
+
+
+@contextmanager
+def on(machine):
+    """This process sees the memory and the cards of `machine`, and can plan for them."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cgroups, "memory_bytes", lambda: 1e9 * machine.main_gb)
+        patch.setattr(cgroups, "free_memory_bytes", lambda: 1e9 * machine.free_gb)
+        patch.setattr(slots, "gpus", lambda: machine.gpus)
+        patch.setattr(slots, "with_free_memory", devices.with_free_memory.__wrapped__)
+        if not machine.is_mac:
+            patch.setattr(devices, "_free_bytes", lambda gpu: machine.card_free * gpu.memory_bytes)
+        yield
 
 
 def write_outline(folder, shapes):
