@@ -15,6 +15,7 @@ from shoal.errors import Diverged
 from shoal.mixing import _bounds
 from shoal.mixing.adaptive import Adaptive
 from shoal.mixing.suspicion import FEWEST_ROUNDS, Suspicion
+from shoal.runtime.elastic.closing import FINISHED_APART
 from shoal.runtime.elastic.replicas.layout import ReplicaLayout
 from shoal.runtime.step.trainer import Trainer
 from shoal.runtime.worker import work
@@ -151,6 +152,23 @@ def test_a_faulty_members_own_parameters_are_never_averaged_in(make_job, monkeyp
     fault.inject(monkeypatch)
     played = train(make_job(*STREAMING, "run.steps=48"), homes(4, LINK), Partition(((C,),), 0.8, 2.0))
     assert loss_of(played) < 3.35
+
+
+def test_nor_are_those_of_a_member_that_it_has_spoilt_while_both_were_cut_off(make_job, monkeypatch):
+    Fault(A, "rate", 1000, at=1.5).inject(monkeypatch)
+    played = train(make_job(*UNWATCHED, "run.steps=48"), homes(4, LINK), Partition(((A, B),), 0.8, 2.0))
+    assert max(played.losses([B], 4)) > 10
+    assert loss_of(played) < 3.5
+
+
+def test_a_model_that_it_has_finished_alone_is_not_the_runs_result(make_job, monkeypatch, tmp_path):
+    Fault(C, "rate", 1000).inject(monkeypatch)
+    job = make_job(*UNWATCHED, "run.steps=48")
+    members = Members(job, plan_of(job), homes(3, LINK, speed={0: 0.8, 1: 0.8, 2: 2}), tmp_path)
+    session = members.run((A, B, C), Partition(((C,),), 0.7, 6.5), keep_s=60.0)
+    assert FINISHED_APART in notes(session.reports, C)
+    assert session.outcomes[A].eval_loss < 3.5
+    members.check_exports((A, B))
 
 
 def test_a_member_that_was_named_before_it_was_cut_off_is_set_aside_soon_after_its_return(make_job, monkeypatch):

@@ -9,6 +9,7 @@ from shoal.core.state.best import Best
 from shoal.data import Drawn, Leases
 from shoal.runtime.elastic.decision import Role, decide
 from shoal.runtime.elastic.replicas.doubts import vetted
+from shoal.runtime.elastic.replicas.faulty import seniority
 from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, plan_recovery
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
 from shoal.runtime.elastic.reports import (
@@ -127,11 +128,12 @@ def doubted(reports):
         ((3.0, 3.0, 4.0, 3.0), [C]),
         ((1e30, 3.0, 3.0, None), [A]),
         ((0.01, 0.01, 0.01, 0.05), []),
-        ((3.0, 3.0, 9.0, 9.0), []),
+        ((3.0, 3.0, 9.0, 9.0), [C, D]),
+        ((3.0, 9.0, 9.0, 9.0), []),
         ((3.0, 9.0, None, None), []),
     ],
 )
-def test_a_member_is_doubted_if_its_loss_is_far_above_that_of_a_majority(reports, losses, expected):
+def test_a_member_is_doubted_if_its_loss_is_far_above_that_of_half(reports, losses, expected):
     assert doubted(with_losses(reports, *losses)) == expected
 
 
@@ -144,6 +146,11 @@ def test_doubt_needs_two_votes_and_never_falls_on_a_majority(reports):
     assert doubted(changed(reports, [A], faults=Faults(doubted=(C,)))) == []
     assert doubted(changed(reports, [A, B], faults=Faults(doubted=(C,)))) == [C]
     assert doubted(changed(reports, [A, B], faults=Faults(is_judge=True, doubted=(B, C, D)))) == []
+
+
+def test_of_two_a_doubted_member_is_not_the_one_that_is_trusted(reports):
+    pair = changed({A: reports[A], B: reports[B]}, [A, B], faults=Faults(is_judge=True, doubted=(A,)))
+    assert seniority(vetted(pair), PEERS) == (B, A)
 
 
 def test_a_doubted_member_is_left_out_of_the_average_when_deltas_end(reports):

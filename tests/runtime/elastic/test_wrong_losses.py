@@ -6,7 +6,9 @@ import pytest
 
 from runtime.elastic.broken import Fault
 from runtime.elastic.test_faulty_members import LINK, SET_ASIDE, STREAMING, A, B, C, D, loss_of, notes, workers
+from runtime.worker.networks import NET
 from runtime.worker.test_adaptive import homes, train
+from shoal.runtime.loop.consensus import MeanModel
 from shoal.runtime.loop.cross_check import CrossCheck, Probe, bounded_mean, majority_probe
 from shoal.simulation.virtual.faults import Freeze
 
@@ -65,6 +67,23 @@ def test_the_reported_training_loss_is_that_of_the_sound_members(make_job, monke
     played = train(make_job(*STREAMING, "run.steps=16"), homes(4, LINK))
     assert min(played.losses([C], 8)) > 20
     assert [fields["loss"] for fields in played.reports("step")] == pytest.approx(played.losses([A, B, D], 8))
+
+
+def test_its_running_statistics_are_left_out_of_the_model(make_job, monkeypatch):
+    def adopting(mean):
+        own.append(float(mean._model.blocks[0].norm.running_var.max()))
+        adopt(mean)
+        final.append(float(mean._model.blocks[0].norm.running_var.max()))
+
+    own = []
+    final = []
+    adopt = MeanModel.adopt
+    monkeypatch.setattr(MeanModel, "adopt", adopting)
+    Fault(C, "rate", 1e4).inject(monkeypatch)
+    train(make_job(*STREAMING, *NET, "run.steps=12"), homes(3, LINK))
+    *sound, faulty = sorted(own)
+    assert faulty > 1000 * max(sound)
+    assert max(final) <= max(sound)
 
 
 def test_nobody_is_named_if_the_models_loss_is_random(make_job, monkeypatch):

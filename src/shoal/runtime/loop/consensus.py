@@ -10,6 +10,7 @@ import copy
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
+from statistics import median_low
 from typing import Any
 
 import torch
@@ -25,6 +26,8 @@ from shoal.utils.tensors import Role, held, is_base_weight, is_dense, is_stand_i
 from shoal.utils.torch_private import non_persistent_buffers, own_buffers, set_non_persistent_buffers
 
 AVERAGED = (Role.AVERAGED, Role.STATISTIC)
+EXPLODED = 10.0
+"""The running statistics of sound replicas differ by far less than this factor."""
 CHUNK = 1 << 20
 """Elements per step of a norm, whose float64 copy takes twice their memory."""
 _PLAIN = (bool, int, float, complex, str, type(None))
@@ -43,6 +46,7 @@ class MeanValues:
         average_buffers: false if replicas are not meant to agree.
         replicas: the peers that hold the same buffers, including this one; None: all.
         idle: replicas that never compute and so have no running statistics.
+        has_majority: running statistics that are far larger than those of most replicas are left out.
         known: gives a copy of a bucket's values where every worker already has them. The distance is then zero.
     """
 
@@ -58,6 +62,7 @@ class MeanValues:
         average_buffers: bool,
         replicas: Sequence[Peer] | None = None,
         idle: Sequence[Peer] = (),
+        has_majority: bool = False,
         known: Callable[[Block], Tensor] | None = None,
     ) -> None:
         self._world = world
@@ -65,6 +70,7 @@ class MeanValues:
         self._blocks = blocks
         self._replicas = tuple(world.peers if replicas is None else replicas)
         self._idle = frozenset(idle)
+        self._has_majority = has_majority
         self._known = known
         self.average_parameters = average_parameters
         self._average_buffers = average_buffers
@@ -131,7 +137,9 @@ class MeanValues:
         buffers = dict(self._model.named_buffers())
         role = roles(self._model, self._trained)
         tag = Tag("mean", step, ("buffers",))
-        mean = partial(mean_of, self._world, peers=self._replicas, tag=tag, idle=self._idle)
+        statistics = [buffer for name, buffer in buffers.items() if role[name] is Role.STATISTIC]
+        faulty = await self._with_exploded(statistics, step) if self._has_majority and statistics else ()
+        mean = partial(mean_of, self._world, peers=self._replicas, tag=tag, idle=self._idle.union(faulty))
         await self._agree({n: b for n, b in buffers.items() if role[n] in AVERAGED}, torch.float64, mean)
         counters = {n: b for n, b in buffers.items() if role[n] is Role.LARGEST}
         await self._agree(counters, torch.int64, partial(self._largest, step))
@@ -139,6 +147,17 @@ class MeanValues:
             return 0.0, 0.0
         counted = {n: b for n, b in buffers.items() if role[n] is Role.AVERAGED}
         return await self._world.run(partial(self._compare, counted), Work("mean", lane="serve"))
+
+    async def _with_exploded(self, statistics: Sequence[Tensor], step: int) -> list[Peer]:
+        """The replicas whose running `statistics` are not finite, or far larger than most."""
+        world = self._world
+        own = await world.run(lambda: sum(map(_square, statistics)), Work("mean", lane="serve"))
+        tag = Tag("mean", step, ("sizes",))
+        like = torch.zeros(len(self._replicas), dtype=torch.float64)
+        squares = await decide_at_leader(world, self._replicas, tag, like.new_tensor([own]), torch.cat, answer=like)
+        sizes = dict(zip(self._replicas, squares.nan_to_num(math.inf, math.inf).sqrt().tolist(), strict=True))
+        usual = median_low(size for peer, size in sizes.items() if peer not in self._idle)
+        return [peer for peer, size in sizes.items() if size > EXPLODED * usual]
 
     async def _agree(
         self, local: Mapping[str, Tensor], dtype: torch.dtype, agree: Callable[[Tensor], Awaitable[Tensor]]

@@ -22,7 +22,7 @@ from shoal.data.text_bytes import bits
 from shoal.job import Job
 from shoal.mixing.capabilities import rounds_of
 from shoal.runtime.loop.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
-from shoal.runtime.loop.cross_check import CrossCheck, Probe
+from shoal.runtime.loop.cross_check import CrossCheck, Probe, has_majority
 from shoal.runtime.loop.epoch import Epoch
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.history import Evaluated, History
@@ -283,6 +283,7 @@ class Evaluator:
                 known=self._known_model(),
                 replicas=self.parts.replicas,
                 idle=[peer for peer in self.parts.replicas if self._epoch.plan.route_of(peer).share == 0],
+                has_majority=has_majority(self._epoch.plan, self.parts),
             )
         self._distance = await self.mean.refresh(done)
         self.mean_is_fresh = True

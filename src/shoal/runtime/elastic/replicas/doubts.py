@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
-from statistics import median_high
+from statistics import median_low
 
 from shoal.core.world import Peer
 from shoal.mixing.group_rule import SMALLEST_GROUP
@@ -58,12 +58,13 @@ def _doubted(reports: Reports[MemberState]) -> set[Peer]:
 
 
 def _with_high_loss(reports: Reports[MemberState]) -> set[Peer]:
-    """The members whose training loss is far above that of most machines, in a run that has streamed deltas."""
+    """The members whose training loss is far above that of half of the machines, in a run that has streamed deltas.
+    A faulty one that was cut off with another may have spoilt both models."""
     losses = {peer: report.faults.loss for peer, report in reports.items() if report.faults.loss is not None}
     by_machine = {reports[peer].compute.machine or peer: loss for peer, loss in losses.items()}
     if len(by_machine) < SMALLEST_GROUP or not any(report.faults.has_streamed for report in reports.values()):
         return set()
-    usual = median_high(by_machine.values())
+    usual = median_low(by_machine.values())
     return {peer for peer, loss in losses.items() if loss > usual + HIGHER_SHARE * abs(usual) + HIGHER_LOSS}
 
 

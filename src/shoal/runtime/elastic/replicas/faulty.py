@@ -44,11 +44,12 @@ def sound_reports(reports: Reports[MemberState]) -> Reports[MemberState]:
 
 
 def seniority(reports: Reports[MemberState], before: Sequence[Peer]) -> tuple[Peer, ...]:
-    """The members, the longest-serving first. `before` is the last such list."""
+    """The members, the longest-serving first and the doubted last. `before` is the last such list."""
     places = {peer: place for place, peer in enumerate(before)}
 
-    def rank(peer: Peer) -> tuple[int, int, bool]:
-        return places.get(peer, len(places)), -reports[peer].held.done, not reports[peer].wishes.is_host
+    def rank(peer: Peer) -> tuple[bool, int, int, bool]:
+        state = reports[peer].held
+        return state.is_doubted, places.get(peer, len(places)), -state.done, not reports[peer].wishes.is_host
 
     return tuple(sorted(reports, key=rank))
 
