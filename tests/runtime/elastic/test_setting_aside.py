@@ -162,13 +162,19 @@ def test_a_doubted_member_is_left_out_of_the_average_when_deltas_end(reports):
 
 @pytest.mark.parametrize("have_others_begun", [False, True])
 def test_a_member_that_has_strayed_gives_up_its_lead_and_its_evaluations(rules, reports, have_others_begun):
-    reports = gone_on(with_losses(reports, 9.0, 3.0, 3.0, 3.0), [A], "alone", done=90)
+    reports = gone_on(with_losses(reports, 20.0, 3.0, 3.0, 3.0), [A], "alone", done=90)
     if have_others_begun:
         reports = gone_on(reports, [B, C, D], "together", done=42)
     reports = changed(reports, [A], progress=MemberProgress(best=Best(step=80, evaluated=88, losses={})))
     assert decide(reports, None, rules).step == 90
     assert decide(vetted(reports), None, rules).step == reports[B].held.done
     assert agreed_best(vetted(reports)) is None
+
+
+def test_a_somewhat_higher_loss_does_not_cost_the_work_done_while_the_others_were_away(reports):
+    reports = gone_on(with_losses(reports, 5.0, 3.0, 3.0, 3.0), [A], "alone", done=90)
+    assert doubted(reports) == []
+    assert doubted(gone_on(reports, [B, C, D], "together", done=80)) == [A]
 
 
 def test_it_remains_a_stray_on_standby_but_not_without_a_member_that_has_trained_lately(reports):

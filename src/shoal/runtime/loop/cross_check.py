@@ -111,13 +111,17 @@ def majority_probe(probes: Mapping[Peer, Probe], machines: Mapping[Peer, object]
     return usual if usual is not None and 2 * support(usual) > len({*machines.values()}) else None
 
 
+def highest_loss(usual: float) -> float:
+    """The highest training loss that other data could explain, if most members have the `usual` one."""
+    return usual + (HIGHEST_MULTIPLE - 1) * max(1.0, abs(usual))
+
+
 def bounded_mean(sums: Sequence[tuple[float, float]]) -> float | None:
     """The mean training loss from the members' sums of losses and targets, without those that are far above most."""
     means = [loss / targets if math.isfinite(loss) else math.inf for loss, targets in sums if targets]
     if not means:
         return None
-    usual = median_low(means)
-    limit = usual + (HIGHEST_MULTIPLE - 1) * max(1.0, abs(usual))
+    limit = highest_loss(median_low(means))
     sound = [(loss, targets) for loss, targets in sums if targets and loss / targets <= limit] or sums
     return sum(loss for loss, _ in sound) / sum(targets for _, targets in sound)
 

@@ -5,8 +5,8 @@ lineages merge or deltas end, and when one lineage goes on for all. Neither happ
 messages have lately exceeded their bounds, or whose training loss is far above that of most. The loss also shows a
 fault that has begun while nobody saw the member's deltas.
 
-A doubted member that has gone on without the sound ones has *strayed*, and takes their state like a joiner. Doubt costs
-a sound member only the work that it has not shared, so it needs less evidence than setting one aside.
+A doubted member that has gone on without the sound ones has *strayed*, and takes their state like a joiner. While the
+others train, doubt costs a sound member only its unshared work, so it needs less evidence than setting one aside.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ from statistics import median_low
 
 from shoal.core.world import Peer
 from shoal.mixing.group_rule import SMALLEST_GROUP
-from shoal.runtime.elastic.replicas.member_state import NEW, MemberState
+from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, heads_of
 from shoal.runtime.elastic.reports import MemberReport, Reports
+from shoal.runtime.loop.cross_check import highest_loss
 
 LEAST_VOTES = 2
 HIGHER_SHARE = 0.2
@@ -65,7 +66,11 @@ def _with_high_loss(reports: Reports[MemberState]) -> set[Peer]:
     if len(by_machine) < SMALLEST_GROUP or not any(report.faults.has_streamed for report in reports.values()):
         return set()
     usual = median_low(by_machine.values())
-    return {peer for peer, loss in losses.items() if loss > usual + HIGHER_SHARE * abs(usual) + HIGHER_LOSS}
+    higher = {peer for peer, loss in losses.items() if loss > usual + HIGHER_SHARE * abs(usual) + HIGHER_LOSS}
+    heads = heads_of({peer: report.held for peer, report in reports.items()}) if higher else ()
+    if any(report.held.line in heads for peer, report in reports.items() if peer not in higher):
+        return higher
+    return {peer for peer in higher if losses[peer] > highest_loss(usual)}  # only they have the run's progress
 
 
 def _as_joiner(state: MemberState) -> MemberState:
