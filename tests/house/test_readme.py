@@ -51,7 +51,9 @@ ELSEWHERE = {
     ),
     "shoal worth --size 560M --card 4090x8": "cli/test_pretrain_command.py::test_worth_gives_the_hours_and_the_traffic",
     'shoal chat runs/src "def train("': PRETRAINED,
-    'shoal chat runs/src-open "def train(" --max-tokens 60': PRETRAINED,
+    'shoal chat runs/src-open "def train(" --max-tokens 60': (
+        "cli/test_chat.py::test_an_adapter_with_a_template_file_and_a_new_end_token"
+    ),
     "shoal evaluate runs/src": PRETRAINED,
     "shoal export runs/src --out base": PRETRAINED,
     "shoal finetune base examples/finetune/bookings.jsonl": PRETRAINED,
