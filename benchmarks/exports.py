@@ -33,6 +33,7 @@ sys.path.append(str(Path(__file__).parents[1] / "tests"))
 
 from architectures import exports, sweep
 
+LARGER_RATE = 0.3
 LIMIT_S = 60.0
 """Of CPU time, for one architecture."""
 
@@ -69,14 +70,17 @@ def shoal(*arguments: object) -> SimpleNamespace:
     return SimpleNamespace(status=status, out=out.getvalue(), err=err.getvalue() + shown)
 
 
-def outcome_of(family: str, folder: Path) -> dict[str, Any]:
+def outcome_of(family: str, folder: Path, *, experts: bool) -> dict[str, Any]:
     try:
         sweep.save_miniature(family, folder / "model")
     except NoMiniature as error:
         return {"outcome": "no miniature", "cause": str(error)}
-    step = exports.train(shoal, folder, **exports.LORA)
+    keys = exports.LORA | {"model__adapt__experts": experts}
+    step = exports.train(shoal, folder, **keys)
     if step.run is None:
         return {"outcome": "not trained", "cause": step.messages[:300]}
+    if not exports.is_telling(step):  # its logits are scaled down
+        step = exports.train(shoal, folder, **keys | {"optimizer__lr": LARGER_RATE})
     faults = {}
     for kind in exports.KINDS:
         try:
@@ -86,13 +90,13 @@ def outcome_of(family: str, folder: Path) -> dict[str, Any]:
     return {"outcome": "faulty", "cause": faults} if faults else {"outcome": "reloads"}
 
 
-def measure(family: str) -> dict[str, Any]:
+def measure(family: str, *, experts: bool) -> dict[str, Any]:
     start = time.process_time()
     with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings(action="ignore"):
         os.environ["XDG_CACHE_HOME"] = str(Path(folder, "cache"))
         try:
             with cpu_limit(LIMIT_S):
-                outcome = outcome_of(family, Path(folder))
+                outcome = outcome_of(family, Path(folder), experts=experts)
         except TooSlow:
             outcome = {"outcome": "too slow"}
         except Exception as error:
@@ -105,12 +109,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("results", type=Path, help="gets a line of JSON for each architecture")
     parser.add_argument("families", nargs="*", help="model types (default: all that have no result yet)")
+    parser.add_argument("--experts", action="store_true", help="give routed experts adapters too")
     options = parser.parse_args()
     options.results.parent.mkdir(parents=True, exist_ok=True)
     options.results.touch()
     rows = {row["family"]: row for row in map(json.loads, options.results.read_text().splitlines())}
     for family in options.families or [family for family in sweep.kinds() if family not in rows]:
-        rows[family] = measure(family)
+        rows[family] = measure(family, experts=options.experts)
         with options.results.open("a") as results:
             print(json.dumps(rows[family]), file=results)
     for row in rows.values():

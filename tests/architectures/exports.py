@@ -22,7 +22,7 @@ LORA = {"model__adapt__name": "lora", "optimizer__name": "adamw", "optimizer__lr
 """The first step of AdamW has the same size in every architecture."""
 KINDS = {"adapter": (), "merged": ("--merge", "--dtype", "float32")}
 TOLERANCE = 1e-4
-"""Of the loss. A step must change it by ten times as much."""
+"""Of the loss."""
 
 
 @dataclass(frozen=True)
@@ -72,10 +72,15 @@ def scored_loss(step: Step) -> float:
     return next(row["loss"] for row in rows if row["kind"] == "eval" and row["step"] == 1)
 
 
+def is_telling(step: Step) -> bool:
+    """Whether the step has changed the loss enough to tell an export from the base model."""
+    return abs(scored_loss(step) - step.loss) > 10 * TOLERANCE * step.loss
+
+
 def assert_reloads(shoal: Shoal, step: Step, kind: str, out: Path) -> None:
     """The export of this kind has the run's loss in transformers, and Shoal's own check agrees."""
     scored = scored_loss(step)
-    assert abs(scored - step.loss) > 10 * TOLERANCE * scored, f"the step has not changed the loss of {scored}"
+    assert is_telling(step), f"the step has not changed the loss of {scored}"
     exported = export(shoal, step, out, *KINDS[kind])
     loss = exported.loss(step)
     assert loss == pytest.approx(scored, rel=TOLERANCE), f"the loss is {loss}, and the run's {scored}"

@@ -19,7 +19,7 @@ WRAPPER = "AutoModelForImageTextToText"
 ONE_LAYER = {"num_hidden_layers": 1}
 UNLIKE: dict[str, dict[str, Any]] = {
     "gpt2": ONE_LAYER,  # transposed and tied weights
-    "qwen3_moe": ONE_LAYER,  # experts that are stacked in memory, and apart in files
+    "laguna": {},  # experts that are stacked in memory and apart in files, and names that peft changes on loading
     "granitemoehybrid": {**ONE_LAYER, "layer_types": ["attention"]},  # infinity in its configuration
     "mamba": ONE_LAYER,  # recurrent
     "qwen3_5": {"auto": WRAPPER},  # multimodal, with two classes

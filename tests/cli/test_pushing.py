@@ -12,6 +12,7 @@ from markdown_it import MarkdownIt
 
 import hub_repositories
 from shoal.errors import Notice
+from shoal.runtime.export.loading_code import LoadingCode
 from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.roster.totals import Totals, WorkerRecord
 from shoal.utils import hub as hub_client
@@ -78,6 +79,15 @@ def test_a_push_creates_a_private_repository_without_paths_or_data(shoal, hub, p
     for private in (str(project), "secret", QUESTIONS[0]["question"]):
         assert [name for name, content in files.items() if private.encode() in content] == []
     assert json.loads((out / "adapter_config.json").read_text())["base_model_name_or_path"] == str(project / "model")
+
+
+def test_an_export_that_fails_its_check_is_not_uploaded(shoal, hub, monkeypatch):
+    monkeypatch.setattr(LoadingCode, "run", lambda *_: 1 / 0)
+    with pytest.warns(Notice, match="the code in its card fails with ZeroDivisionError"):
+        ran = shoal("export", RUN, "--push", NAME)
+    assert ran.status == 2 and "--no-check" in ran.err and "adapter_config.json" not in hub.repositories[NAME].files
+    assert shoal("export", RUN, "--push", NAME, "--no-check", "--force").status == 0
+    assert f'path = "{NAME}"' in hub.repositories[NAME].files["README.md"].decode()
 
 
 def test_a_public_repository_needs_the_option(shoal, hub):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import shutil
 import time
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -20,6 +21,7 @@ from shoal.data.tokenizer import save_bytes
 from shoal.errors import Notice, UserError
 from shoal.job import load
 from shoal.models import hugging_face
+from shoal.runtime.export import licences
 from shoal.runtime.export.export import export, newest
 from shoal.runtime.members import published_files
 from shoal.runtime.preparation.prepare import prepare, read
@@ -101,6 +103,17 @@ def test_a_run_keeps_its_commit_when_the_branch_moves(server: Server, tmp_path: 
     assert {path.parent.name for path in published_files.weights_of(run.job, tmp_path).values()} == {FIRST}
     assert server.requests == 0
     assert prepare(file, workers=1, runs=runs).job.model.revision == SECOND
+
+
+def test_the_licence_is_downloaded_and_passed_on_to_members(server: Server, tmp_path: Path) -> None:
+    published = shutil.copytree(server.commits[FIRST], tmp_path / "published")
+    (published / "LICENSE").write_text("Do as you like.")
+    (published / "README.md").write_text("---\nlicense: mit\n---\n")
+    server.commits = {FIRST: published}
+    job = load(job_file(tmp_path))
+    assert licences.licence_fields(job) == {"license": "mit"}
+    served = {published_files.name_of(label): file for label, file in published_files.weights_of(job, tmp_path).items()}
+    assert licences.licence_files(job) == [served["LICENSE"]]
 
 
 def test_a_local_folder_wins(server: Server, tmp_path: Path) -> None:

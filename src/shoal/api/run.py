@@ -248,6 +248,8 @@ class Run:
     def export(self, out: PathLike | None = None, *, merge: bool = False, **options: Any) -> Path:
         """Write the adapter or the model for ``from_pretrained``, by default into the run's folder; return the folder.
 
+        The export is loaded and compared with the trained model, unless ``check=False``. A difference is a warning.
+
         Args:
             merge: merge an adapter into its base model. A classifier's is always merged.
             options: the other options of ``shoal export``, such as ``gguf=True`` or ``push="user/name"``.

@@ -135,8 +135,10 @@ class Checker:
     def _obstacle(self, draft: Draft) -> str:
         job = draft.job
         is_adapter = draft.card.is_adapter
+        if draft.card.is_plain:
+            return "the plain layout has no code that builds the model"
         if draft.card.code is None or not (is_adapter or saved_part(draft.model) is draft.model):
-            return "the model is built by the job's own code"
+            return "only the job's factory builds this model"
         if self._task.makes_batches:
             return "the task makes its samples during training"
         if job.model.adapt.name != "none" and self._job.model.adapt.frozen not in ("published", "float32"):
@@ -218,7 +220,7 @@ class Checker:
                 summed, targets = self._loss(weights, model, batch, index)
                 total += float(summed)
                 count += float(targets)
-            del weights
+            del weights  # it may hold a window on the GPU
         return total / count if count else math.nan
 
     def _loss(self, weights: Weights, model: nn.Module, batch: Batch, index: int) -> tuple[Tensor, Any]:
@@ -291,7 +293,7 @@ def _released(model: nn.Module, device: torch.device) -> Iterator[None]:
     finally:
         placeholders.replace(model, lambda _: nn.Parameter(torch.empty(0)))
         if is_gpu(device):
-            gc.collect()  # the window of streamed weights
+            gc.collect()
             release_cache()
         heap.trim()
 

@@ -157,4 +157,36 @@ def save_adapter(model: Any, out: Path, *, embeddings: bool, base: tuple[str, st
     if embeddings:
         placeholders.materialize(nn.ModuleList([model.get_input_embeddings(), model.get_output_embeddings()]))
     model.save_pretrained(out, save_embedding_layers=embeddings)
+    _undo_renamings(model, out / hub.ADAPTER_WEIGHTS[0])
     shutil.copymode(out / hub.ADAPTER_CONFIG, out / hub.ADAPTER_WEIGHTS[0])  # safetensors lets only the owner read
+
+
+def _undo_renamings(model: Any, file: Path) -> None:
+    """On loading, `peft` renames an adapter's tensors as if they came from a checkpoint, and some rules also match
+    their own results. Such tensors are saved under the checkpoint's names, from which the rules lead back."""
+    from peft.utils.transformers_weight_conversion import convert_peft_adapter_state_dict_for_transformers as convert
+
+    sources = weight_files.index(file)
+
+    def found_by_peft(saved: Mapping[str, Source]) -> set[str]:
+        tensors = {name: torch.empty(source.shape, device="meta") for name, source in saved.items()}
+        return {*convert(model, model.active_peft_config, tensors)}
+
+    names = {}
+    for name in sources.keys() - found_by_peft(sources):
+        original = _checkpoint_name(model.get_base_model(), name)
+        if found_by_peft({original: sources[name]}) == {name}:
+            names[name] = original
+    if names:
+        tensors = {names.get(name, name): weight_files.read(source) for name, source in sources.items()}
+        weight_files.write(file, tensors, lambda tensor: tensor)
+
+
+def _checkpoint_name(model: Any, name: str) -> str:
+    from transformers.conversion_mapping import get_model_conversion_mapping
+    from transformers.core_model_loading import WeightRenaming
+
+    for rule in reversed(get_model_conversion_mapping(model, add_legacy=False)):
+        if isinstance(rule, WeightRenaming):
+            name, _ = rule.reverse_transform().rename_source_key(name)
+    return name

@@ -225,12 +225,13 @@ class _Repository:
         there = {file.rfilename for file in info.siblings or ()}
         if (marker := next((file for file in _markers(want) if file in there), None)) is None:
             raise self._lacks("tokenizer" if want == "tokenizer" else _markers(want)[0], there)
-        names = TOKENIZER_FILES
-        if want != "tokenizer":
-            names = (*TOKENIZER_FILES, *CONFIG_FILES, *EMBEDDING_FILES, *LICENCE_FILES, CARD)
+        names = TOKENIZER_FILES if want == "tokenizer" else (*TOKENIZER_FILES, *CONFIG_FILES, *EMBEDDING_FILES)
         if want == "adapter":
             names = (*TOKENIZER_FILES, *[name for name in ADAPTER_WEIGHTS if name in there][:1])
         self._get([name for name in names if name in there and name != marker], info.sha)
+        if want in ("config", "weights"):
+            with suppress(OSError, hub.errors.HTTPError):  # only exports use them, and a mirror may lack them
+                self._get([name for name in (*LICENCE_FILES, CARD) if name in there], info.sha)
         folder = self._get([marker], self.revision).parent  # last, since it marks completion; this records the branch
         if want == "weights":
             forms = [form for name in WEIGHT_FILES for form in (name, f"{name}.index.json") if form in there]

@@ -15,7 +15,7 @@ from torch import nn
 from shoal.data import Corpus
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
-from shoal.models import dequantized, hugging_face, partial, saving, weight_files
+from shoal.models import dequantized, hugging_face, partial, saving, vocabulary, weight_files
 from shoal.models.weight_files import Source
 from shoal.runtime.export import configuration, export_files, licences, loading_code
 from shoal.runtime.export.export_files import FILE
@@ -118,7 +118,7 @@ def _unbuilt_tensors(job: Job, model: Any, sources: dict[str, Source]) -> dict[s
     config = published.configuration(job)
     if not sources or type(model).__name__ not in (config.get("architectures") or [type(model).__name__]):
         return {}
-    if getattr(model, "shoal_new_tokens", None) or job.model.fresh:  # their shapes may be of the old model
+    if vocabulary.new_tokens(model) or job.model.fresh:  # their shapes may be of the old model
         return {}
     folder = published.model_folder(job)
     where = {"key": "model.pretrained", "value": str(folder)}
