@@ -118,6 +118,7 @@ def test_roles_do_not_depend_on_the_names_of_classes() -> None:
 
     block = nn.Module()
     block.mixer = MoeGatedRouterLookalike(8, 8)
+    block.again = nn.Sequential(block.mixer)
     block.scores = nn.Linear(8, 3)
     block.experts = nn.ModuleList(nn.Sequential(nn.Linear(8, 8)) for _ in range(3))
     roles = {layer.path: layer.role for layer in layers_of(block)}

@@ -75,7 +75,8 @@ def layers_of(model: nn.Module) -> list[Layer]:
         for name, child in module.named_children():
             yield from _mixture_part(_joined(path, name), child, module) or walk(_joined(path, name), child)
 
-    return list(walk("", model))
+    first_paths = {path for path, _ in model.named_modules()}  # a shared module has several
+    return [layer for layer in walk("", model) if layer.module in first_paths]
 
 
 def _mixture_part(path: str, module: nn.Module, parent: nn.Module) -> list[Layer]:
