@@ -39,6 +39,7 @@ class Setting:
     Args:
         paces: of all members. Those that are no `founders` come by an `Arrive` among the `faults`.
         stops: member → when its user presses Ctrl-C.
+        breaks_at: the step before which the host's script leaves its loop, and ends the run.
         overrides: of the job, as for ``--set``.
         limit_s: when the members that still run are killed.
     """
@@ -52,6 +53,7 @@ class Setting:
     uplink_bytes_per_s: float = FAST_BYTES_PER_S
     faults: Sequence[Fault] = ()
     stops: Mapping[str, Sequence[float]] = field(default_factory=dict)
+    breaks_at: int | None = None
     overrides: Sequence[str] = ()
     keep_s: float = 0.0
     limit_s: float = 1e4
@@ -125,8 +127,9 @@ def simulate(setting: Setting, root: Path) -> Group:
         me = world.me
         has_run = any(launch.member == me for launch in group.launches)
         is_shared = me != setting.host or has_run or len(setting.founders) > 1
+        steps = setting.breaks_at if me == setting.host and setting.breaks_at else setting.steps
         script = StandIn(
-            world, setting.learner(), setting.paces[me], steps=setting.steps, batch=setting.batch, is_shared=is_shared
+            world, setting.learner(), setting.paces[me], steps=steps, batch=setting.batch, is_shared=is_shared
         )
         launch = Launch(me, script, world.now())
         group.launches.append(launch)
@@ -152,6 +155,7 @@ def simulate(setting: Setting, root: Path) -> Group:
                 local_workers=(me,),
                 drops_steps=True,
                 is_host=me == setting.host,
+                ends_run=lambda: script.step == steps < setting.steps,
                 keep_s=setting.keep_s,
                 channel=script.channel,
             )

@@ -128,31 +128,30 @@ class WorkerEnd:
 
 
 class StandIn:
-    """One run of a script from step `first` on, and its `WorkerLink`. Each step reports its number.
+    """One run of a script, and its `WorkerLink`. Each step reports its number.
 
     Attributes:
         evaluated: steps done → the weights that it has evaluated.
     """
 
-    def __init__(
-        self, world: World, learner: Learner, pace: Pace, *, steps: int, batch: int, is_shared: bool, first: int = 0
-    ) -> None:
+    def __init__(self, world: World, learner: Learner, pace: Pace, *, steps: int, batch: int, is_shared: bool) -> None:
         self._world = world
         self._learner = learner
         self._pace = pace
         self._steps = steps
         self._batch = batch
-        self.step = first
+        self.step = 0
         self.weights = _TimedWeights(learner.model)
         self.vectors = Vectors(*torch.zeros(3, self.weights.size))
         self.channel = WorkerEnd(self.vectors)
+        self.is_computing = False
         self.taken: list[Taken] = []
         self.evaluated: dict[int, Tensor] = {}
         self._paid = 0
         """The copied elements for whose time it has slept."""
         self._unsent: list[tuple[Answer, bytes]] = []
         self._follower = OrderFollower(self, self.weights, batch=batch, is_shared=is_shared)
-        self.channel.greeting = self._follower.greeting(first, is_adaptive=learner.is_adaptive)
+        self.channel.greeting = self._follower.greeting(0, is_adaptive=learner.is_adaptive)
         self._paid = self.weights.copied
 
     def now(self) -> float:
@@ -217,7 +216,9 @@ class StandIn:
         for at, seconds in sorted(pace.delays):
             if at < ends_at and now < at + seconds:
                 ends_at += at + seconds - max(at, now)
+        self.is_computing = True
         await (asyncio.sleep(ends_at - now) if ends_at < math.inf else asyncio.Event().wait())
+        self.is_computing = False
         factors = (1.0, 1.0) if order is None else (order.lr_factor, order.decay_factor)
         self._learner.train(self.step, positions, *factors)
         return positions

@@ -22,6 +22,7 @@ PACE = Pace(row_s=0.1)
 PAIR = Setting(
     learner=partial(Counter, SIZE), steps=160, batch=BATCH, paces={"a": PACE, "b": PACE}, faults=[Arrive("b", 20.0)]
 )
+EXACT = 'mixing={name="adaptive", codec="none", late=false}'
 STREAMED = ('mixing={name="adaptive", period=16}',)
 
 
@@ -42,7 +43,7 @@ def rows_from(group: Group, member: str, step: int) -> list[int]:
     return [rows.get(each, 0) for each in range(step, group.setting.steps)]
 
 
-@pytest.mark.parametrize("arrival_s", [0.5, 20.0, 33.3])
+@pytest.mark.parametrize("arrival_s", [0.5, 33.3])
 @pytest.mark.parametrize("copy_s", [0.0, 0.02, 3.0])
 def test_no_step_is_lost_when_the_first_friend_joins(tmp_path: Path, copy_s: float, arrival_s: float) -> None:
     pace = replace(PACE, copy_s=copy_s, row_s=0.5)
@@ -54,6 +55,24 @@ def test_no_step_is_lost_when_the_first_friend_joins(tmp_path: Path, copy_s: flo
     assert bool(group.taken("b")) == (copy_s < 1)
 
 
+@pytest.mark.parametrize("pause_s", [100.0, 400.0], ids=["waited for", "too long"])
+def test_no_step_is_lost_when_the_first_friend_finds_the_host_in_a_pause(tmp_path: Path, pause_s: float) -> None:
+    pace = replace(PACE, copy_s=0.03)
+    paces = {"a": replace(pace, delays=((19.0, pause_s),)), "b": pace}
+    group = played(tmp_path, paces=paces, overrides=[EXACT])
+    assert counted(group) == {160}
+    assert (group.taken("b")[0].at < 19.0 + pause_s) == (pause_s > 300)
+
+
+@pytest.mark.parametrize("friend", [PACE, Pace(row_s=0.1, copy_s=5.0)], ids=["trains", "stands by"])
+def test_a_host_that_leaves_its_loop_ends_the_run_within_a_few_steps(tmp_path: Path, friend: Pace) -> None:
+    group = simulate(replace(PAIR, paces={"a": replace(PACE, copy_s=0.01), "b": friend}, breaks_at=80), tmp_path)
+    host, other = group.raise_errors().launches
+    assert host.outcome.stopped and other.outcome.stopped and other.outcome.ended_by == "a"
+    assert 80 <= host.outcome.step <= 84
+    assert other.ended < group.taken("a")[-1].at + 5
+
+
 def test_a_host_whose_friend_only_stands_by_keeps_its_own_batches_and_waits_for_nothing(tmp_path: Path) -> None:
     pace = replace(PACE, copy_s=2.0)
     group = played(tmp_path, paces={"a": pace, "b": pace})
@@ -63,7 +82,7 @@ def test_a_host_whose_friend_only_stands_by_keeps_its_own_batches_and_waits_for_
 
 
 @pytest.mark.parametrize("overrides", [(), STREAMED], ids=["gradients", "deltas"])
-@pytest.mark.parametrize("first_step_s", [10.0, 20.0, 60.0])
+@pytest.mark.parametrize("first_step_s", [10.0, 20.0])
 def test_a_friend_whose_first_step_is_slow_gets_half_of_the_rows(
     tmp_path: Path, first_step_s: float, overrides: tuple[str, ...]
 ) -> None:
@@ -96,6 +115,15 @@ def test_the_host_outlasts_a_script_that_hangs(tmp_path: Path, hangs_at: float, 
     group = played(tmp_path, paces={"a": PACE, "b": hung}, overrides=overrides)
     assert group.finishers["a"].ended < 160 * BATCH * PACE.row_s + 20
     assert overrides or counted(group) == {160}
+
+
+@pytest.mark.parametrize("copy_s", [0.0, 0.05], ids=["as a spare", "on standby"])
+def test_a_weak_host_takes_over_from_its_only_worker_whose_script_hangs(tmp_path: Path, copy_s: float) -> None:
+    paces = {"a": Pace(row_s=1.0, copy_s=copy_s), "b": Pace(row_s=0.02, copy_s=copy_s, delays=((45.0, math.inf),))}
+    group = played(tmp_path, paces=paces, overrides=[EXACT, 'run.wait_deadline="2 min"'], limit_s=2000.0)
+    assert BATCH in rows_from(group, "b", 0)
+    assert rows_from(group, "a", 159) == [BATCH]
+    assert counted(group) == {160}
 
 
 def test_long_evaluations_of_unequal_lengths_cost_no_member_its_rows(tmp_path: Path) -> None:

@@ -48,7 +48,7 @@ class OrderFollower:
         self.is_shared = is_shared
         self._is_free = not is_shared
         self._order: Order | None = None
-        """The next to be carried out, other than a recall."""
+        """The next to be carried out, other than a recall. A free script has none."""
         self._recall: Order | None = None
         self._release: Order | None = None
         """The last that has been carried out."""
@@ -110,16 +110,18 @@ class OrderFollower:
             return
         began, positions = self._began
         self._began = None
+        if not self._is_free:
+            self._weights.await_updates()
         self._row_times.append((self._link.now() - began) / max(1, positions))
         order = self._order
-        if self._is_free or order is None or not order.is_trial:
-            self._loss = loss if math.isfinite(loss) else self._loss
-        if self._is_free or order is None:
-            return
         self._order = None
-        if not order.is_trial:
+        if order is not None and order.is_trial:
+            self._link.send(self._answer(step + 1, "nothing"))
+            return
+        self._loss = loss if math.isfinite(loss) else self._loss
+        if order is not None:
             self._store_change(order)
-        self._link.send(self._answer(step + 1, "nothing" if order.is_trial else "change"), report)
+            self._link.send(self._answer(step + 1, "change"), report)
 
     def load_agreed(self, done: int) -> bool:
         """After `poll`: give the model the weights that all members have after `done` steps, until the next step

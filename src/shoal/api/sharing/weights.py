@@ -50,6 +50,10 @@ class TrainableWeights:
             if name in names and parameter.ndim > 1 and parameter.numel()
         ]
 
+    def await_updates(self) -> None:
+        """Wait for the work that is queued on the weights' device, by reading one of them."""
+        self._parameters[-1].detach().flatten()[:1].tolist()
+
     @torch.no_grad()
     def load(self, vector: Tensor) -> None:
         for values, cut in self._parts(0, self.size, writes=True):

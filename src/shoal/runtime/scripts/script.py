@@ -23,8 +23,9 @@ from shoal.runtime.scripts.messages import Answer, Kind, Order, Ranges
 from shoal.runtime.scripts.relay import ReportRelay
 
 POLL_S = 0.25
-RECALL_SHARE = 0.5
-"""The share of ``run.wait_deadline`` for which other members wait for a free script, which may be evaluating."""
+OVERDUE_SHARE = 0.5
+"""The share of ``run.wait_deadline`` for which members wait for a script that no other has overtaken, and that may be
+evaluating. A free script has all of it between two answers."""
 SHORTEST_TRIAL_PAUSE_S = 5.0
 LONGEST_TRIAL_PAUSE_S = 600.0
 """A script without rows is timed again whenever the time since its last step has doubled, within these limits."""
@@ -43,8 +44,7 @@ class Change:
 
 
 class Script:
-    """Args:
-        should_stop, ends_run: as for `work`.
+    """The script behind `channel`. `should_stop` and `ends_run` are as for `work`.
 
     Attributes:
         answer: the latest.
@@ -53,6 +53,7 @@ class Script:
         is_outdated: the worker's weights must replace the script's, instead of being merged with its progress.
         is_late: the other members have gone on without the answer that is awaited.
         has_stopped: the script has left its loop, and takes no more steps.
+        on_overdue: called when it trains alone, and keeps members on standby waiting.
     """
 
     def __init__(
@@ -66,11 +67,12 @@ class Script:
         self.relay = ReportRelay(world, channel, job.run.steps)
         self.answer: Answer = channel.greeting.answer
         self.awaited: Order | None = None
-        self.ordered_at = 0.0
+        self._ordered_at = 0.0
         self.change: Change | None = None
         self.is_outdated = True
         self.is_late = False
         self.has_stopped = False
+        self.on_overdue: Callable[[], None] = lambda: None
         self._entered_step = 0
         self._is_in_group = False
         self._has_new_weights = True
@@ -87,7 +89,16 @@ class Script:
 
     def row_s(self) -> float:
         """0.0 if it is not known. For a script that is late, a row takes as long as it has been waited for."""
-        return max(self.answer.row_s, self._world.now() - self.ordered_at if self.is_late else 0.0)
+        return max(self.answer.row_s, self._waited_s if self.is_late or self.is_overdue else 0.0)
+
+    @property
+    def is_overdue(self) -> bool:
+        share = 1.0 if self._is_released else OVERDUE_SHARE
+        return self.awaited is not None and self._waited_s > share * self._job.run.wait_deadline
+
+    @property
+    def _waited_s(self) -> float:
+        return self._world.now() - self._ordered_at
 
     def exchange_s(self) -> float:
         """The time that a step takes longer if all weights pass between the script and its worker."""
@@ -102,9 +113,9 @@ class Script:
         self.awaited = Order(
             kind=kind, step=step, batch=job.batch.size, seed=seed, member=world.me, members=len(world.present), **fields
         )
-        self.ordered_at = world.now()
+        self._ordered_at = world.now()
         if kind == "step":
-            self._last_lease = (self.ordered_at, self.awaited.positions)
+            self._last_lease = (self._ordered_at, self.awaited.positions)
             self._trial_at = 0.0
         if self.awaited.loads:
             self.is_outdated = False
@@ -169,6 +180,7 @@ class Script:
     async def train_alone(self, t: int, block: Block, remaining: Callable[[], Ranges]) -> None:
         """Let the script train until `block` contains step `t`. `remaining` gives the positions from that step on."""
         world = self._world
+        has_complained = False
         self.collect()
         while True:
             await self._take_weights(t, block)
@@ -181,6 +193,9 @@ class Script:
                 return
             if self.awaited is None:
                 await world.run(partial(self._release, t, block, remaining()), _copying(block))
+            if self.is_overdue and len(world.peers) > 1 and not has_complained:
+                has_complained = True
+                self.on_overdue()
             if self._is_released and (world.change_agreed() or self.should_stop() or self._ends_run()):
                 self.order("recall", t)
             await self.wait()
@@ -192,7 +207,7 @@ class Script:
             return done
         await self._take_weights(done, block)
         self.hold(done)
-        while self._is_recalled and not (self.is_recall_overdue or self.channel.is_closed):
+        while self._is_recalled and not (self.is_overdue or self.channel.is_closed):
             await self.wait()
         await self._take_weights(done, block)
         done = max(done, self._weights_step)
@@ -203,10 +218,6 @@ class Script:
         """Recall the script before step `t` or any later one, if it is free."""
         if self._is_released or (self.answer.is_free and self.awaited is None):
             self.order("recall", t - 1)
-
-    @property
-    def is_recall_overdue(self) -> bool:
-        return self._is_recalled and self._world.now() > self.ordered_at + RECALL_SHARE * self._job.run.wait_deadline
 
     @property
     def _is_released(self) -> bool:
@@ -236,7 +247,7 @@ class Script:
             vectors.local.copy_(weights)
         loads = [] if is_current else [(0, block.numel)]
         self.order("release", t, spans=spans, loads=loads, replaces=self.is_outdated)
-        self._last_lease = (self.ordered_at, self._job.batch.size)
+        self._last_lease = (self._ordered_at, self._job.batch.size)
         self._trial_at = 0.0
 
     # ------------------------------------------------------------------------------------------ a script without rows

@@ -70,7 +70,9 @@ class ScriptTrainer(Trainer):
         self._script = script
         (self._block,) = self.blocks
         self._rounds = rounds_of(self.mixing)
-        self._is_alone = len(self.world.peers) == 1
+        self._members = self.world.members
+        """Those of this epoch. The world has the next ones already while the last rounds are waited for."""
+        self._is_alone = len(self._members.peers) == 1
         self._has_loaded = False
         """Whether the script has been sent all weights in this epoch."""
         self._is_waiting = False
@@ -89,7 +91,7 @@ class ScriptTrainer(Trainer):
     def has_pending_gradients(self) -> bool:
         """A free script is waited for, or the steps that it has taken since it last answered would be lost."""
         script = self._script
-        return self._is_waiting and (not self._is_alone or script.should_stop() or script.is_recall_overdue)
+        return self._is_waiting and (not self._is_alone or script.should_stop() or script.is_overdue)
 
     async def step(self, t: int) -> Tally:
         self._stop_hurrying()
@@ -198,12 +200,12 @@ class ScriptTrainer(Trainer):
         """Only a member whose script has taken the step may do so. If all are evaluating, nobody passes over one."""
         world = self.world
         await world.sleep(self._patience_s)
-        for peer in world.peers:
+        for peer in self._members.peers:
             if peer != world.me:
-                world.spawn(send_if_there(world, peer, Tag(HURRY, t, (world.members.epoch,)), Payload((), 0)), HURRY)
+                world.spawn(send_if_there(world, peer, Tag(HURRY, t, (self._members.epoch,)), Payload((), 0)), HURRY)
 
     def _is_hurried(self) -> bool:
-        return any(message.tag.part == (self.world.members.epoch,) for message in self.world.inbox(HURRY))
+        return any(message.tag.part == (self._members.epoch,) for message in self.world.inbox(HURRY))
 
     def _stop_hurrying(self) -> None:
         if self._hurrying is not None:

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from shoal.runtime.elastic.layout import MemberContext
 from shoal.runtime.elastic.notices import LeaderNotice
+from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.layout import ReplicaLayout
 from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.reports import MemberReport
 from shoal.runtime.scripts.script import Script
 from shoal.runtime.step.setup import Parts
 
+LATE = "this member's script keeps the others waiting"
 JUMP = 2.0
 """If a script's speed differs by this factor from its earlier timings, those are forgotten."""
 
@@ -23,6 +26,7 @@ class ScriptLayout(ReplicaLayout):
     def __init__(self, member: MemberContext, script: Script) -> None:
         super().__init__(member)
         self._script = script
+        script.on_overdue = partial(self._monitor.renew, LATE)
         self._was_late = False
         self._owes_speed = False
         """Whether the others have yet to hear the script's speed, because it was unknown or the script was late."""
@@ -44,7 +48,7 @@ class ScriptLayout(ReplicaLayout):
         script.collect()
         has_jumped = self._follow_speed()
         if script.is_late and not self._was_late:
-            self._monitor.renew("this member's script keeps the others waiting")
+            self._monitor.renew(LATE)
         elif self._owes_speed and self._is_timed:
             self._owes_speed = False
             self._monitor.renew("this member's speed is known")
@@ -60,13 +64,17 @@ class ScriptLayout(ReplicaLayout):
             self._monitor.judge_own_speed(fields["step"])
         await super().follow(last, notice)
 
+    async def _measure(self, participant: Participant, *, waiting: int) -> None:
+        """A script is timed only by its steps."""
+
     def _stand_by(self, step: int) -> None:
         self._followed_step = step
         super()._stand_by(step)
 
     @property
     def _is_timed(self) -> bool:
-        return self._script.row_s() > 0 and not self._script.is_late
+        script = self._script
+        return script.row_s() > 0 and not (script.is_late or script.is_overdue)
 
     def _follow_speed(self) -> bool:
         """Whether the script's time has jumped. It is the shorter of two steps', so that is no single delay."""
