@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from torch import Tensor, nn
 
 from shoal.api.sharing import member
 from shoal.api.sharing.member import LauncherProcess, ShareOptions
+from shoal.api.sharing.orders import OrderFollower
 from shoal.api.sharing.steps import SharedSteps
 from shoal.api.sharing.weights import TrainableWeights
 from shoal.errors import ShoalError
@@ -117,6 +119,15 @@ def own_steps(steps: SharedSteps) -> list[int]:
         steps.end(step)
     assert steps.load_agreed(STEPS)
     return own
+
+
+def test_a_step_that_is_not_timed_leaves_the_scripts_speed(model: nn.Module) -> None:
+    link = Mock(now=Mock(side_effect=[0.0, 4.0, 4.0, 8.0, 8.0, 8.0]))
+    follower = OrderFollower(link, TrainableWeights(model), batch=4, is_shared=False)
+    for step in range(3):
+        follower.begin(step)
+        follower.end(step, 0.0, b"", is_timed=step < 2)
+    assert follower.row_s == 1.0
 
 
 def test_a_host_gives_up_on_a_silent_launcher_and_trains_alone(

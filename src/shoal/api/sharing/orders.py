@@ -104,15 +104,16 @@ class OrderFollower:
         self._began = (self._link.now(), self._batch if order is None else order.positions)
         return order
 
-    def end(self, step: int, loss: float, report: bytes) -> None:
-        """Called after `step`, also if it was idle."""
+    def end(self, step: int, loss: float, report: bytes, *, is_timed: bool = True) -> None:
+        """Called after `step`, also if it was idle. `is_timed` is as for `SharedSteps.end`."""
         if self._began is None:
             return
         began, positions = self._began
         self._began = None
         if not self._is_free:
             self._weights.await_updates()
-        self._row_times.append((self._link.now() - began) / max(1, positions))
+        if is_timed:
+            self._row_times.append((self._link.now() - began) / max(1, positions))
         order = self._order
         self._order = None
         if order is not None and order.is_trial:

@@ -81,14 +81,18 @@ class SharedSteps:
         self._order = self._follower.begin(step) if self._await_order(step) else None
         return self._order
 
-    def end(self, step: int, loss: float = 0.0, report: bytes = b"") -> None:
-        """Called after the optimizer has taken `step`. If that was ordered, the other members' scripts get `report`."""
+    def end(self, step: int, loss: float = 0.0, report: bytes = b"", *, is_timed: bool = True) -> None:
+        """Called after the optimizer has taken `step`. If that was ordered, the other members' scripts get `report`.
+
+        Args:
+            is_timed: false if some of its positions had no rows, so that its time says nothing about the speed.
+        """
         order = self._order
         if order is not None and not order.is_trial:
             self._reports[step] = (order, report)
             self._reports = {each: kept for each, kept in self._reports.items() if each > step - KEPT_STEPS}
         if self._is_in_run:
-            self._follower.end(step, loss, report)
+            self._follower.end(step, loss, report, is_timed=is_timed)
 
     def reports(self, step: int, *, waits: bool) -> dict[str, bytes]:
         """Member → its report of the recent `step`, unless that is empty.
