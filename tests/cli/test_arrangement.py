@@ -13,13 +13,14 @@ from shoal.analysis.predict import worth
 from shoal.cluster import cards, cluster
 from shoal.cluster.cards import Card
 from shoal.core import streaming
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
 from shoal.launcher.invitation_texts import conditions_text
 from shoal.runtime.members import needs
 from shoal.runtime.members.hosting import begin
 from shoal.runtime.members.reachability import Access
 from shoal.runtime.preparation import finetuning, holding, job_writing
 from shoal.runtime.preparation.arrangement import Arranger
+from shoal.runtime.preparation.prepare import prepare
 from shoal.runtime.preparation.slots import Slot
 from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.utils import kernels
@@ -150,6 +151,17 @@ def test_a_resumed_run_keeps_its_decision(machine, hosted):
     (folder / "job.toml").write_text(jobs.dump(job))
     machine(1000)
     assert decided(shares_data=hosted, resumed_in=Path("runs"))[:2] == ("nf4", "op-fence")
+
+
+def test_a_resumed_run_keeps_the_card_that_it_chose(machine):
+    machine(0.01, 1000)
+    job = job_writing.write_job(choose())
+    with pytest.warns(Notice, match="is left out: this job does not fit"):
+        first = prepare(job)
+    machine(2000, 1000)
+    resumed = prepare(job, resume=True)
+    assert resumed.folder.root == first.folder.root
+    assert [device.gpu for device in resumed.cluster.devices] == ["g1"]
 
 
 def test_a_host_that_streams_its_weights_needs_no_pool(machine):

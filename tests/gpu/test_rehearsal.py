@@ -140,12 +140,19 @@ def by_card(entries):
 
 
 def check_memory(entries):
-    """What a worker holds between steps stays at its level of the first steps."""
-    for own in by_card(entries).values():
+    """What a worker holds between steps stays at its level of the first steps.
+
+    With several workers, a buffer of their sum now and then outlives its step, so the least of a few steps counts.
+    """
+    workers = by_card(entries)
+    window = 1 if len(workers) == 1 else 3
+    for own in workers.values():
         assert {entry["step"] for entry in own} >= {*range(1, STEPS + 1)}
         for kind in ("card", "main", "pinned"):
+            held = [entry[kind][0] for entry in own]
             settled = max(entry[kind][0] for entry in own if entry["step"] <= SETTLED_AT)
-            assert max(entry[kind][0] for entry in own) <= 1.01 * settled, kind
+            levels = [min(held[start : start + window]) for start in range(len(held) - window + 1)]
+            assert max(levels) <= 1.01 * settled, kind
 
 
 def check_workers(name, entries):

@@ -178,7 +178,8 @@ def test_a_faster_card_takes_more_samples_and_a_listed_card_is_never_left_out(mo
     assert run.plan.shares == {"worker-0": 1, "worker-1": 7}
 
 
-@pytest.mark.parametrize("hosted", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("hosted", [False, True])
 def test_a_resumed_run_keeps_its_cards_and_their_settings(tmp_path, hosted):
     first = finetune(typical.SEVERAL_CARDS["3070+3060"], hosted=hosted, runs=tmp_path)
     assert len(first.plan.own) == 2

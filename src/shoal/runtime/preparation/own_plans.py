@@ -25,7 +25,9 @@ GRADIENT_BYTES = 4
 
 
 def fit_each(job: Job, cluster: Cluster, fit: Fit) -> Fitted:
-    """A data-parallel plan with `Plan.own` settings, unless the cards are equal. The job gets those of the largest.
+    """A data-parallel plan with `Plan.own` settings, unless the cards are equal.
+
+    The job gets the least frugal of their settings, since a resumed run plans every card from the job's downwards.
 
     Raises:
         UserError: as `fit`, for any of the cards.
@@ -37,16 +39,19 @@ def fit_each(job: Job, cluster: Cluster, fit: Fit) -> Fitted:
     chosen = fits[largest.name].job
     settings = {"batch.micro": chosen.batch.micro, "plan.recompute": chosen.plan.recompute}
     shared = fit(job.with_values(settings), _all_like(largest, cluster))
-    own = {peer: settings_of(each, peer, shared.job) for peer, each in fits.items()}
+    micro = max(each.job.batch.micro for each in fits.values())
+    recompute = all(each.job.plan.recompute for each in fits.values())
+    stored = shared.job.with_values({"batch.micro": micro, "plan.recompute": recompute})
+    own = {peer: settings_of(each, peer, stored) for peer, each in fits.items()}
     plan = replace(shared.plan, own=own)
-    shares = _shares(job.batch.size, _replicas(shared.job, plan, cluster))
+    shares = _shares(job.batch.size, _replicas(stored, plan, cluster))
     routes = tuple(replace(plan.for_worker(peer).route_of(peer), share=shares[peer]) for peer in plan.peers)
     peak_bytes = max(each.memory_bytes for each in own.values())
     smaller = {peer: each.memory_bytes for peer, each in own.items() if each.memory_bytes < peak_bytes}
     plan = replace(plan, routes=routes, costs=replace(plan.costs, memory_bytes=peak_bytes, smaller=smaller))
     asked = Segment(name="", device="", recompute=job.plan.recompute)
     notes = [savings_text(settings_of(fits[each.name], each.name, job), asked, each) for each in cluster.devices]
-    return Fitted(shared.job, plan, (*shared.notes, *filter(None, notes)))
+    return Fitted(stored, plan, (*shared.notes, *filter(None, notes)))
 
 
 def fits_by_card(job: Job, cluster: Cluster, fit: Fit) -> dict[str, Fitted]:
