@@ -67,6 +67,11 @@ def test_most_owners_together_cannot_exceed_what_momentum_can_give():
     assert Judge().updates({"a": 31.0, "b": 31.0, "c": 1.0}) == {"a": 0.0, "b": 0.0}
 
 
+def test_an_update_is_bounded_although_the_other_owners_chunks_do_not_move():
+    assert Judge().updates({"a": 0.0, "b": 31.0}, {"a": 0.0}) == {"b": 0.0}
+    assert Judge().updates({"a": 0.0, "b": 30.0}, {"a": 0.0}) == {}
+
+
 def test_momentum_may_outlast_the_deltas_of_all_chunks():
     judge = Judge()
     for t in range(50):

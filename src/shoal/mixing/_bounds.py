@@ -106,7 +106,8 @@ class Bounds:
         if len(self._latest) > 2:
             self._usual_delta = median_low(deltas.tolist())
         self._largest_delta = max([self._decay * self._largest_delta, *(usual[owner] for owner in sizes)])
-        expected = {owner: min(expected[owner], LONGEST_MEMORY * self._largest_delta) for owner in sizes}
+        most = LONGEST_MEMORY * self._largest_delta
+        expected = {owner: min(expected[owner] or most, most) for owner in sizes}  # the others' chunks may not move
         sound = [owner for owner, size in sizes.items() if self._factor(t, owner, "update", size, expected[owner]) == 1]
         return {owner: float(owner in sound) for owner in magnitudes}
 
