@@ -24,11 +24,16 @@ ROUNDING = 5e-5
 
 @dataclass(frozen=True)
 class Exports:
-    """A member's adapter after the last step, and the step and adapter that it exports by default."""
+    """A member's adapter after the last step, and the step and adapter that it exports by default.
+
+    Args:
+        lacks_best: its export has said that it has no checkpoint of the best step.
+    """
 
     last: materials.Adapter | None
     step: str | None
     result: materials.Adapter | None
+    lacks_best: bool = False
 
 
 def finish(session: Session, references: Path) -> list[str]:
@@ -50,11 +55,16 @@ def finish(session: Session, references: Path) -> list[str]:
     present = list(dict.fromkeys([*finishers, *([session.host] if keepers else [])]))
     savers = [member for member in present if member.command.status == 0 or member in keepers]
     exports = {member.name: _final_export(session, member) for member in savers}
+    is_best_absent = all(each.lacks_best for each in exports.values())  # only a late member was there at that step
     for member in [member for member in (*late, *finishers) if member not in savers]:
         if server := next((other for other in savers if other in member.acquainted), None):
             checks.append("late member")
             exports[member.name] = _fetch_result(session, member, server)
+            if is_best_absent:
+                exports[server.name] = _require_best(session, server, exports[server.name], exports[member.name])
     adapter = _require_equal({name: each.last for name, each in exports.items()})
+    if is_best_absent and "late member" in checks:
+        exports = {name: each for name, each in exports.items() if not each.lacks_best} or exports
     steps = {name: each.step for name, each in exports.items()}
     if len(set(steps.values())) > 1:
         raise Violation(f"unequal exports: the members export the steps {steps}")
@@ -192,6 +202,15 @@ def _fetch_result(session: Session, member: Member, server: Member) -> Exports:
     return _final_export(session, member)
 
 
+def _require_best(session: Session, server: Member, before: Exports, late: Exports) -> Exports:
+    """The exports of a `server` that lacked the best model, after the visit of a `late` member that may have it."""
+    adapter = session.export(server, server.run)
+    step = session.commands[-1].last(r"after (\d+) step")
+    if step != late.step:
+        raise Violation(f"unequal exports: {server.name} exports step {step} after a visitor with step {late.step}")
+    return Exports(before.last, step, adapter, late.lacks_best)
+
+
 def _final_export(session: Session, member: Member) -> Exports:
     if member.command.last(r"^done +(\d+) of") != str(STEPS):
         raise Violation(f"early end: {member.command} does not report {STEPS} steps as done")
@@ -201,7 +220,7 @@ def _final_export(session: Session, member: Member) -> Exports:
     adapter = session.export(member, printed[0][1])
     step = session.commands[-1].last(r"after (\d+) step")
     if step == str(STEPS):
-        return Exports(adapter, step, adapter)
+        return Exports(adapter, step, adapter, lacks_best=bool(session.commands[-1].last("(has no checkpoint of it)")))
     if not session.script.overfits:
         raise Violation(f"no result: {member.name} exports step {step} of {STEPS}")
     return Exports(session.export(member, printed[0][1], "--step", str(STEPS)), step, adapter)

@@ -1,7 +1,7 @@
 """Play seeded fault schedules of elastic runs in the simulator, and check how they end and how long they take.
 
-    python -m tests.runtime.elastic 30000-30299
-    python -m tests.runtime.elastic 30017 --verbose
+    python -m tests.runtime.elastic 70000-70299
+    python -m tests.runtime.elastic 70017 --verbose
 
 The exit status is 1 if one has failed.
 """
@@ -30,6 +30,7 @@ from runtime.elastic.playing import Played, play
 from runtime.elastic.schedules import STEP_S, Schedule
 
 COMMAND = "python -m tests.runtime.elastic"
+PROGRESS_EVERY = 50
 CPU = "seconds of CPU"
 SHOWN_EVENTS = ("roles", "synchronisation", "epoch", "standby", "broken-off", "link-stalled", "refused", "renewal")
 
@@ -61,13 +62,15 @@ def main() -> int:
     began = time.process_time()
     counts = {layout: Counter[str]() for layout in STEP_S}
     failed = []
-    for schedule in schedules:
+    for played, schedule in enumerate(schedules, 1):
         schedule_began = time.process_time()
         problems, ingredients = judge(schedule, verbose=arguments.verbose)
         counts[schedule.layout][CPU] += time.process_time() - schedule_began
         counts[schedule.layout].update(["schedules", *ingredients])
         gc.collect()
         gc.freeze()  # libraries are imported as they are needed, and each later collection would scan them
+        if played % PROGRESS_EVERY == 0:
+            say(f"# {played} of {len(schedules)} are played")
         if problems:
             failed.append(schedule.seed)
             say("\n".join([str(schedule), *(f"FAILED {each}" for each in problems)]))

@@ -37,7 +37,7 @@ WIDER_FROM = 10_000
 PINNED = (51009,)
 """Later seeds that tests play as they were drawn before that."""
 CLUBS_FROM = 60_000
-TIMING_SHARE = 0.12
+TIMING_SHARE = 0.1
 
 
 def draw(seed: int) -> Schedule:

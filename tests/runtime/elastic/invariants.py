@@ -13,6 +13,7 @@ from runtime.elastic.large_groups import QUIET_S
 from runtime.elastic.playing import Launch, Played
 from runtime.elastic.schedules import AWAY, DETECTION_S, FOR_GOOD, SLOW, TIMING, Event
 from shoal.runtime.elastic.closing import FINISHED_APART, FINISHING_APART, NOTHING_TO_END
+from shoal.runtime.elastic.link_tests import LATE
 from shoal.runtime.elastic.monitor import HICCUP_S
 
 MEETING_STEPS = 2.5
@@ -234,8 +235,19 @@ def _cheap_slow_paths(played: Played) -> Iterator[str]:
     if (pace := _pace(played)) < LEAST_PACE * expected:
         yield f"pace: the group is as fast as {pace:.1f} members, instead of {expected:g}"
     for path in paths:
-        if not any(_names(note, path) for note in _notes(played)):
+        if not any(_names(note, path) for note in _notes(played)) and not _is_harmless(played, path):
             yield f"path: no note names the slow path between {' and '.join(path.members)}"
+
+
+def _is_harmless(played: Played, path: Event) -> bool:
+    """Whether nobody can have noticed a slow `path`: both its ends train, and the steps take as long as predicted."""
+    schedule = played.schedule
+    choice = [event.fields for event in played.events_of("synchronisation") if event.at < schedule.ended_at][-1]
+    predicted = schedule.step_s * sum(choice["shares"].values()) / schedule.batch / choice["step_s"]
+    links = [event for event in played.events_of("link") if event.at > path.at]
+    is_measured = any((event.peer, event.fields["to"]) == path.members for event in links)
+    has_workers = all(choice["shares"].get(member) for member in path.members)
+    return has_workers and not is_measured and LATE * _pace(played) > predicted
 
 
 def _true_notes(played: Played) -> Iterator[str]:

@@ -11,7 +11,7 @@ from random import Random
 from runtime.elastic import crowds, wider
 from runtime.elastic.schedules import ADAPTIVE, GONE, SLOW, TIMING, Event, Schedule, fallible
 
-SIZES = (7, 7, 7, 8, 8, 8, 9, 9, 10, 10, 12, 12, 14, 16, 16, 20, 24, 32)
+SIZES = (7, 7, 7, 7, 7, 8, 8, 8, 8, 8, 9, 9, 9, 10, 10, 10, 12, 12, 14, 16, 20, 24, 32)
 LARGE = 16
 """A larger group has fewer events, since an epoch takes the square of its size in messages."""
 STEPS = 20_000

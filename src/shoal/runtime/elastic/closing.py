@@ -71,9 +71,8 @@ class RunEnding:
         """The members in `_ended_file`; None unless the host has ended the run since it last took part."""
         if (file := self._ended_file) is not None:
             with suppress(OSError, ValueError):
-                return tuple(
-                    peer for peer in file.read_text("utf-8").split() if not self._run_options.is_expelled(peer)
-                )
+                listed = file.read_text("utf-8").splitlines()
+                return tuple(peer for peer in listed if not self._run_options.is_expelled(peer))
         return None
 
     def _expect_others(self, longest_s: float = math.inf) -> None:
