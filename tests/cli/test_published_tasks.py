@@ -33,7 +33,7 @@ def train(shoal: Shoal, folder: Path, model: str, keys: dict[str, Any]) -> tuple
     assert trained.status == 0, trained.err
     for options in (("--out", folder / "adapter", "--no-merge"), ("--out", folder / "merged", "--merge")):
         exported = shoal("export", run, *options)
-        assert exported.status == 0, exported.err
+        assert exported.status == 0 and "checked it on" in exported.out, exported.err
     return trained.out, json.loads((run / "summary.json").read_text())
 
 
