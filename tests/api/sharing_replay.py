@@ -48,6 +48,7 @@ class ReplayedSteps:
         self.is_shared = not self._is_host
         self.is_over = False
         self.is_closed = False
+        self.untimed: list[int] = []
         self.stopped_at: int | None = None
         self.terms = terms.encode(own)
         self.batch = batch
@@ -80,7 +81,8 @@ class ReplayedSteps:
             is_trial=is_trial,
         )
 
-    def end(self, step: int, loss: float = 0.0, report: bytes = b"") -> None:
+    def end(self, step: int, loss: float = 0.0, report: bytes = b"", *, is_timed: bool = True) -> None:
+        self.untimed += [] if is_timed else [step]
         if self._is_host:
             self._record(step + 1)
         if report:

@@ -164,6 +164,12 @@ def test_leased_batches_are_on_the_device_of_a_prepared_loader(replay: Replay) -
     assert [(len(batch), batch.is_meta) for batch in shared_batches(loader)] == [(4, True), (2, True), (2, True)]
 
 
+def test_the_short_step_of_an_epoch_says_nothing_about_a_members_speed(replay: Replay) -> None:
+    replay.joins_at = 4
+    shared_batches(DataLoader(range(10), batch_size=4), epochs=2)
+    assert replay.host.untimed == [2, 5]
+
+
 def test_a_loop_that_may_rely_on_full_batches_is_warned_before_training(
     replay: Replay, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -67,6 +67,11 @@ class Rows:
         """The number of micro-batches that `step` has in the script alone."""
         return min(self.accumulation, len(self.loader) - step % self.steps_per_epoch * self.accumulation)
 
+    def is_short(self, step: int) -> bool:
+        """Whether `step` ends an epoch with fewer rows than the steps before it."""
+        count = self.steps_per_epoch
+        return count > 1 and step % count == count - 1 and len(self.dataset) < count * self.batch
+
     def at(self, spans: Spans, positions: int, seed: int) -> MicroBatches:
         """The rows at `spans`, in a run whose steps have so many `positions`."""
         unit = self.batch // positions

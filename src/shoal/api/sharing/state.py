@@ -10,6 +10,7 @@ import hashlib
 import math
 import weakref
 from collections.abc import Mapping, Sequence
+from inspect import getattr_static
 
 import torch
 from torch import Tensor, nn
@@ -23,6 +24,7 @@ MOST_BYTES = 3_500_000
 """The most that a report holds in tensors. A home's uplink sends it in under two seconds."""
 DIGESTED_VALUES = 1 << 16
 COMPARED_VALUES = 8
+DISPATCH = "__torch_dispatch__"
 
 
 class OtherState:
@@ -129,7 +131,7 @@ def _first_of(names: Sequence[str]) -> str:
 
 def _is_readable(value: object) -> bool:
     """Whether `value` is a tensor with ordinary elements. Subclasses that compute otherwise hold quantised weights."""
-    if not isinstance(value, Tensor) or type(value).__torch_dispatch__ is not Tensor.__torch_dispatch__:
+    if not isinstance(value, Tensor) or getattr_static(value, DISPATCH) is not getattr_static(Tensor, DISPATCH):
         return False
     return value.layout == torch.strided and not (value.is_meta or value.is_quantized or value.is_complex())
 

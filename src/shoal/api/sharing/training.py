@@ -137,8 +137,9 @@ class SharedTraining:
         self._order = None
         is_ordered = order is not None and not order.is_trial
         self._trained += is_ordered or not self.steps.is_shared
+        is_timed = not self.rows.is_short(step)
         if not is_ordered:
-            self.steps.end(step, loss)
+            self.steps.end(step, loss, is_timed=is_timed)
             return
         is_due = is_compared or self._has_new_members or step + 1 == self._count
         state, tensors = self._state.describe() if is_due else (None, {})
@@ -147,7 +148,7 @@ class SharedTraining:
         report = Report(Head(trained=self._trained, is_host=self._is_host, rates=rates, state=state), tensors)
         self._awaited[step] = report.head
         self._reported_at = step + 1
-        self.steps.end(step, loss, report.encode())
+        self.steps.end(step, loss, report.encode(), is_timed=is_timed)
 
     def compare(self, done: int) -> None:
         """Make the state besides the weights equal among the members after `done` steps, or name what differs."""
