@@ -7,6 +7,7 @@ processes, and the worker's weights lack what the script has learned in each pie
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -141,7 +142,7 @@ class ScriptTrainer(Trainer):
                 script.change_of(t)
                 await world.run(partial(self._order, t), Work("order", touched_bytes=self._touched_bytes))
                 began = world.now()
-            elif self._has_given_up or (world.now() > began + self._patience_s and self._is_hurried()):
+            elif self._has_given_up or self._is_hurried(world.now() - began):
                 self._has_given_up = True
                 script.is_late = True
                 return
@@ -199,13 +200,20 @@ class ScriptTrainer(Trainer):
     async def _hurry_others(self, t: int) -> None:
         """Only a member whose script has taken the step may do so. If all are evaluating, nobody passes over one."""
         world = self.world
-        await world.sleep(self._patience_s)
+        patience_s = math.ceil(self._patience_s)
+        await world.sleep(patience_s)
+        tag = Tag(HURRY, t, (self._members.epoch, patience_s))
         for peer in self._members.peers:
             if peer != world.me:
-                world.spawn(send_if_there(world, peer, Tag(HURRY, t, (self._members.epoch,)), Payload((), 0)), HURRY)
+                world.spawn(send_if_there(world, peer, tag, Payload((), 0)), HURRY)
 
-    def _is_hurried(self) -> bool:
-        return any(message.tag.part == (self._members.epoch,) for message in self.world.inbox(HURRY))
+    def _is_hurried(self, waited_s: float) -> bool:
+        """The patience is the sender's, since a slow script's own would never run out."""
+        for message in self.world.inbox(HURRY):
+            match message.tag.part:
+                case (self._members.epoch, int(patience_s)) if waited_s > patience_s:
+                    return True
+        return False
 
     def _stop_hurrying(self) -> None:
         if self._hurrying is not None:
