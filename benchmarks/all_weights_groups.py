@@ -2,9 +2,12 @@
 
     python benchmarks/all_weights_groups.py gpt 4090x8 3060x16 3060x32 4090x2+3090x2+3060x4 --keep DIR
     python benchmarks/all_weights_groups.py pretrain 4090x8 --fine-tune test.jsonl --keep DIR
+    python benchmarks/all_weights_groups.py distilgpt2 4090x4 --plain --keep DIR
 
 A row takes 2 to 10 minutes of one core. A miniature of 0.1 M parameters learns Python's source. `gpt` is the built-in
-GPT with Muon, at one machine's best rate, and `pretrain` is the job that `shoal pretrain` writes.
+GPT with Muon, at one machine's best rate, and `pretrain` is the job that `shoal pretrain` writes, with its own length
+or with `--tokens`. `distilgpt2` continues that model's pretraining on the same text, for 64 steps of 256 tokens at the
+default rate of `shoal finetune`. Its group needs 12 GB of memory.
 
 The miniature stands in for 560 M parameters with steps of 2^20 tokens: a device takes its card's time for such a step,
 and uplinks of 20 Mbit/s are scaled by the ratio of the two models. All of that runs `FASTER` than life, because
@@ -23,23 +26,26 @@ import json
 import sysconfig
 import tempfile
 from collections.abc import Sequence
+from itertools import product
 from pathlib import Path
 
 import numpy as np
 from group_worth import cards_of, simulated
-from worth import as_flags, shoal
+from worth import MODEL, as_flags, shoal
 
 STEP_S = {"4090": 45.0, "3090": 104.0, "3060": 290.0}
 FASTER = 25
 LARGE_MODEL = 560e6
 UPLINK_KBPS = 20e3
-PARAMETERS = {"gpt": 102_060, "pretrain": 100_000}
+PARAMETERS = {"gpt": 102_060, "pretrain": 100_000, "distilgpt2": 81_912_576}
 REFERENCE_GFLOPS = 1.0
 """The speed of the machine that trains alone. A card's speed follows from that machine's time."""
 HALVINGS = 2
+DEFAULT_STEP = "flattened"
 PACKAGES = ("asyncio", "email", "idlelib", "logging", "multiprocessing", "unittest", "xml")
 SETTINGS = ("run.precision=float32", "run.threads=1", "run.sample=0", "run.eval_every=1000000")
 FINE_TUNING = ("model.adapt.name=none", "optimizer.lr=0.003", "batch.size=16", "run.steps=96", "run.eval_batches=32")
+CONTINUED = ("model.adapt.name=none", "data.sequence=64", "batch.size=4", "run.steps=64", "run.eval_batches=16")
 GPT_JOB = """\
 [model.args]
 layers = 2
@@ -76,21 +82,26 @@ def cluster_text(gflops: Sequence[float], parameters: int) -> str:
     return "\n".join(lines) + "\n"
 
 
-def write_job(folder: Path, kind: str) -> None:
+def write_job(folder: Path, kind: str, tokens: int | None) -> None:
     job = folder / "hosted.toml"
     if kind == "gpt":
         job.write_text(GPT_JOB)
-    elif not job.exists():
-        library = Path(sysconfig.get_path("stdlib"))
-        files = [file for package in PACKAGES for file in sorted((library / package).rglob("*.py"))]
-        (folder / "source.txt").write_bytes(b"".join(file.read_bytes() for file in files))
-        size = ("--size", str(PARAMETERS[kind]))
-        shoal(folder, "pretrain", "source.txt", *size, "--host", "--dry-run", "--set", "run.eval_batches=128")
-        (folder / "source.toml").rename(job)
+    if job.exists():
+        return
+    library = Path(sysconfig.get_path("stdlib"))
+    files = [file for package in PACKAGES for file in sorted((library / package).rglob("*.py"))]
+    (folder / "source.txt").write_bytes(b"".join(file.read_bytes() for file in files))
+    if kind == "distilgpt2":
+        words = ["finetune", MODEL, "source.txt", *as_flags(CONTINUED)]
+    else:
+        words = ["pretrain", "source.txt", "--size", str(PARAMETERS[kind]), "--set", "run.eval_batches=128"]
+        words += ["--tokens", str(tokens)] if tokens else []
+    shoal(folder, *words, "--host", "--dry-run")
+    (folder / "source.toml").rename(job)
 
 
-def race(folder: Path, parameters: int, groups: Sequence[str]) -> list[str]:
-    """Print the worths of `groups`. Returns the names of all runs."""
+def race(folder: Path, parameters: int, groups: Sequence[str], outer_steps: Sequence[str]) -> list[str]:
+    """Print the worths of `groups` with each of `outer_steps`. Returns the names of all runs."""
     settings = as_flags(SETTINGS)
     one = cluster_text([REFERENCE_GFLOPS], parameters)
     *_, alone = simulated(folder, "alone", one, *settings)
@@ -102,15 +113,18 @@ def race(folder: Path, parameters: int, groups: Sequence[str]) -> list[str]:
         losses.append(summary["held_out_loss"])
     print(f"one machine, with {steps} steps and ever half of them:", ", ".join(f"{loss:.3f}" for loss in losses))
     print(f"{'group':24}{'speed-up':>9}{'loss':>8}{'cost':>7}{'worth':>7}{'summary':>9}")
-    for group in groups:
+    names = ["alone", *shorter]
+    for group, outer_step in product(groups, outer_steps):
+        name = group if outer_step == DEFAULT_STEP else f"{group}-{outer_step}"
+        names.append(name)
         times = [steps * STEP_S[card] / FASTER for card in cards_of(group)]
         cluster = cluster_text([REFERENCE_GFLOPS * alone["seconds"] / seconds for seconds in times], parameters)
-        *_, summary = simulated(folder, group, cluster, "--open", *settings)
+        *_, summary = simulated(folder, name, cluster, "--open", *settings, f"--set=optimizer.outer_step={outer_step}")
         speed_up = times[0] / summary["seconds"]
         cost = 2 ** float(np.interp(summary["held_out_loss"], losses, range(len(losses)), right=np.inf))
         figures = f"{speed_up:9.2f}{summary['held_out_loss']:8.3f}{cost:7.2f}{speed_up / cost:7.2f}"
-        print(f"{group:24}{figures}{summary['speed_up']:9.2f}", flush=True)
-    return ["alone", *shorter, *groups]
+        print(f"{name:24}{figures}{summary['speed_up']:9.2f}", flush=True)
+    return names
 
 
 def fine_tuned(folder: Path, name: str, records: Path) -> float:
@@ -132,14 +146,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("job", choices=PARAMETERS)
     parser.add_argument("groups", nargs="*", help=f"cards with counts, joined by +; known: {', '.join(STEP_S)}")
+    parser.add_argument("--tokens", type=int, help="for pretrain: the length of the run")
+    parser.add_argument("--plain", action="store_true", help="also train each group with the plain outer step")
     parser.add_argument("--fine-tune", type=Path, metavar="RECORDS", help="for pretrain: GSM8K's test set")
     parser.add_argument("--keep", type=Path, help="a folder for the runs of one job; those in it are not repeated")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         folder = (options.keep or Path(scratch)).resolve()
         folder.mkdir(parents=True, exist_ok=True)
-        write_job(folder, options.job)
-        names = race(folder, PARAMETERS[options.job], options.groups)
+        write_job(folder, options.job, options.tokens)
+        outer_steps = [DEFAULT_STEP, "plain"] if options.plain else [DEFAULT_STEP]
+        names = race(folder, PARAMETERS[options.job], options.groups, outer_steps)
         for name in names if options.fine_tune else ():
             print(f"after fine-tuning, {name}: {fine_tuned(folder, name, options.fine_tune):.3f}", flush=True)
 
