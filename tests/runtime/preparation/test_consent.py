@@ -78,6 +78,8 @@ def test_every_built_in_callable_is_listed_as_harmless() -> None:
         "quiet",
         "from_config",
         "without_progress_bars",
+        "loading_locally",
+        "reloaded",
     }
     assert {name for name in shipped if name.partition(":")[2] not in helpers} == HARMLESS
 
