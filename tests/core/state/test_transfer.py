@@ -101,6 +101,11 @@ def test_counts_are_no_mean() -> None:
         transfer.mean([(0.5, one), (0.5, {key: value for key, value in other.items() if key != "k"})])
 
 
+def test_the_mean_of_equal_states_is_that_state() -> None:
+    weights = torch.randn(100, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    assert torch.equal(transfer.mean([(1 / 3, {"a": weights.clone()}) for _ in range(3)])["a"], weights)
+
+
 def test_the_state_of_another_model_is_refused() -> None:
     _, blocks = trained(0, 1)
     with pytest.raises(UserError, match="another model: nothing is not in"):

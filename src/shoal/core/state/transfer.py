@@ -116,6 +116,8 @@ def _mean(key: str, values: Sequence[Value], weights: Sequence[float]) -> Value:
         return torch.stack([part.to(like) for part in parts]).amax(0)
     if role_of(like) is not Role.AVERAGED:
         return parts[weights.index(max(weights))]
+    if all(torch.equal(part.to(like), like) for part in parts[1:]):  # a sum would round a finished model in float64
+        return like
     wide = torch.complex128 if like.is_complex() else torch.float64
     total = torch.zeros_like(like, dtype=wide, device=device_for(wide, like.device))
     for weight, part in zip(weights, parts, strict=True):
