@@ -313,7 +313,7 @@ def _time(played: Played) -> Iterator[str]:
         if any(at > returns_at and _is_earlier_evaluation(report, schedule) for at, report in launch.reports):
             own_step_s *= 1 + EVALUATION_STEPS
         due = max(bound_s, returns_at + own_step_s + 2 * DETECTION_S) + transfers_s
-        saved_at = min(at for at, report in launch.reports if _shows_result(report.kind, report.fields, schedule))
+        saved_at = min(launch.results_at(schedule.steps))
         if saved_at > due:
             yield f"time: {member} has the result at {saved_at:.0f} s instead of {due:.0f} s"
 
@@ -334,10 +334,6 @@ def _is_earlier_evaluation(report: Report, schedule: Schedule) -> bool:
     return report.kind == "eval" and report.fields["step"] < schedule.steps
 
 
-def _shows_result(kind: str, fields: dict[str, object], schedule: Schedule) -> bool:
-    return kind == "done" or (kind in ("checkpoint", "serving") and fields["step"] == schedule.steps)
-
-
 # ---------------------------------------------------------------------------------------------------- what has occurred
 
 
@@ -352,6 +348,7 @@ def ingredients(played: Played) -> set[str]:
     found = {
         _size(len(schedule.speeds)): True,
         "faulty minority": bool(schedule.defects),
+        "half of the workers faulty": invariants.sound_until(played) < schedule.steps,
         "two faulty members": len(schedule.defects) > 1,
         "faulty member set aside": bool(invariants.set_aside(played)),
         "strides": any(sum(each["shares"].values()) > schedule.batch for each in choices),

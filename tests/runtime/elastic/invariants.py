@@ -143,7 +143,7 @@ def _true_second_ending(played: Played) -> Iterator[str]:
 
 
 def _bounded_weights(played: Played) -> Iterator[str]:
-    """The held-out loss is never above the untrained one, and falls by the end."""
+    """While most workers are sound, the held-out loss is never above the untrained one, and falls by the end."""
     schedule = played.schedule
     if not schedule.defects:
         return
@@ -151,8 +151,21 @@ def _bounded_weights(played: Played) -> Iterator[str]:
     losses = {fields["step"]: fields["loss"] for fields in played.last_launch(schedule.anchor).fields("eval")}
     highest_final = untrained - LEAST_PROGRESS * (untrained - materials.alone(schedule).loss)
     for step, loss in losses.items():
-        if step and not loss <= (highest_final if step == schedule.steps else untrained):
+        if 0 < step <= sound_until(played) and not loss <= (highest_final if step == schedule.steps else untrained):
             yield f"bounds: the held-out loss is {loss:.4f} at step {step}, and {untrained:.4f} untrained"
+
+
+def sound_until(played: Played) -> int:
+    """The first step of an epoch in which half of the workers are faulty, because a sound member would not make the run
+    faster and gets no samples. Nothing then shows which half is right. Without such an epoch, the run's length."""
+    schedule = played.schedule
+    for event in played.events_of("roles"):
+        roles = event.fields["roles"]
+        workers = {member for member, role in roles.items() if role == "worker"}
+        unused = {member for member, role in roles.items() if role in ("standby", "spare")} - schedule.faulty
+        if unused and schedule.anchor in roles and 2 * len(workers & schedule.faulty) >= len(workers) > 0:
+            return event.fields["step"]
+    return schedule.steps
 
 
 def set_aside(played: Played) -> dict[str, float]:

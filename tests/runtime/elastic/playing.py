@@ -49,6 +49,11 @@ class Launch:
     def fields(self, kind: str) -> list[dict[str, Any]]:
         return [report.fields for _, report in self.reports if report.kind == kind]
 
+    def results_at(self, steps: int) -> list[float]:
+        """When it has shown that it has the model of a run with so many `steps`."""
+        kinds = "done", "checkpoint", "serving"
+        return [at for at, report in self.reports if report.kind in kinds and report.fields["step"] == steps]
+
     @property
     def notes(self) -> list[str]:
         return [fields["text"] for fields in self.fields("note")]
@@ -202,6 +207,13 @@ class _Members:
 
         return watched
 
+    def _awaits_host(self) -> bool:
+        """Whether the host returns, and has neither the result nor an error yet. Friends that serve leave it to their
+        users to keep the run up for it."""
+        schedule = self._schedule
+        host = self._played.last_launch(schedule.host)
+        return bool(schedule.returns_at(schedule.host)) and host.error is None and not host.results_at(schedule.steps)
+
     async def program(self, world: World) -> None:
         played = self._played
         schedule = self._schedule
@@ -215,7 +227,7 @@ class _Members:
         def should_stop() -> bool:
             if serves:
                 latecomer = played.last_launch(schedule.latecomer)
-                return latecomer is not None and latecomer.ended > 0
+                return latecomer is not None and latecomer.ended > 0 and not self._awaits_host()
             return bool(stops) and world.now() >= stops[0]
 
         def tell(report: Report) -> None:
