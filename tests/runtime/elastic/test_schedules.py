@@ -12,6 +12,7 @@ from runtime.elastic.drawing import draw
 from runtime.elastic.playing import play
 from runtime.elastic.schedules import Event
 from shoal.runtime.elastic.closing import FINISHED_APART
+from shoal.runtime.elastic.replicas.layout import NO_MODEL
 
 pytestmark = pytest.mark.system
 
@@ -51,6 +52,7 @@ COVERED = {
     8207: {"latecomer"},  # the member that serves is on standby at the end
     102: {"sleep", "host asleep at the end"},  # it wakes alone, and its step outlasts the ballot that admits it
     85: {"weak host", "staggered arrivals", "power-cut"},
+    91070: {"latecomer", "call to a returning host"},  # the latecomer has gone before the host is called
     235: {"relaunch", "latecomer", "hand-over"},
 }
 """Seed → what it is played for."""
@@ -109,6 +111,13 @@ def test_the_sides_of_a_pool_that_have_finished_apart_each_keep_their_model(tmp_
     assert played.announced.keys() == {"b", "c", "d"}
     assert invariants.problems(played) == []
     assert [FINISHED_APART in played.finishers[member].notes for member in "abcd"] == [False, False, False, True]
+
+
+def test_a_founder_that_is_cut_off_before_it_has_the_model_says_so_and_waits(tmp_path: Path) -> None:
+    """It has been on standby from the start."""
+    played = play(replace(draw(91249), steps=24, events=(Event(20.0, "exile", ("e",)),)), tmp_path)
+    assert checks.problems(played) == []
+    assert played.last_launch("e").fields("waiting")[-1]["text"].endswith(NO_MODEL)
 
 
 def test_a_pool_saves_checkpoints_although_its_members_change_at_every_step(tmp_path: Path) -> None:

@@ -76,6 +76,7 @@ class MemberProgress:
 
     Args:
         admitted: it may continue the run without any other member: it founded the run, or has some of its state.
+        is_founder: as `World.founder`.
         known_epoch: the last membership epoch whose decision it has carried out; -1 if there is none.
         due: the step at which this epoch begins by its clock.
         seen_to: the last step whose reports, evaluation and checkpoint are complete.
@@ -93,6 +94,7 @@ class MemberProgress:
     """
 
     admitted: bool = False
+    is_founder: bool = False
     known_epoch: int = -1
     due: int = 0
     seen_to: int = 0

@@ -20,7 +20,7 @@ from shoal.job import Job
 from shoal.mixing import Setting, traits_of, unfit
 from shoal.runtime.elastic.best_model import BestModel, step_to_share
 from shoal.runtime.elastic.decision import Decision, Role
-from shoal.runtime.elastic.layout import ElasticLayout, MemberContext
+from shoal.runtime.elastic.layout import ElasticLayout, Idle, MemberContext
 from shoal.runtime.elastic.notices import LeaderNotice
 from shoal.runtime.elastic.participant import Participant, TrainerParticipant
 from shoal.runtime.elastic.replicas.assignment import Assignment, recovery_of, settled
@@ -56,6 +56,7 @@ LEFT_OUT = (
     "the run has ended without sending its model here; to get it, have a member that trained run `shoal join` with its"
     " folder and --serve, and join again"
 )
+NO_MODEL = "those that have the model do not answer"
 
 
 class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
@@ -150,6 +151,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         progress = replace(
             common.progress,
             admitted=not self._is_joiner,
+            is_founder=self._world.founder,
             restored=self._restored,
             settled={*self._world.peers} <= {*self._finished_with},
         )
@@ -187,14 +189,17 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
 
     async def move(
         self, last: Parts | None, reports: Reports[MemberState], decision: Decision[Assignment], decider: Peer
-    ) -> Epoch | None:
+    ) -> Epoch | Idle | None:
         world = self._world
         participant = self._participant(last)
         transition = self._transition(participant, reports, decision, decider)
         assignment = transition.assignment
-        can_begin = not decision.step and any(report.progress.admitted for report in reports.values())
-        if not transition.plan.lines and world.numeric and not can_begin:
-            raise NotAdmitted
+        if not transition.plan.lines and world.numeric:
+            is_admitted = any(report.progress.admitted for report in reports.values())
+            if not is_admitted and any(report.progress.is_founder for report in reports.values()):
+                return Idle(lacking=NO_MODEL)  # as a newcomer, a founder would only begin this epoch again
+            if decision.step or not is_admitted:
+                raise NotAdmitted
         await self._faults.decided(participant, reports)
         if lacking := superseded(reports):
             self._prepare_handover(participant, is_superseded=world.me in lacking)
