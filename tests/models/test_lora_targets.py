@@ -112,6 +112,16 @@ def test_routers_get_adapters_on_request(family: str, tmp_path: Path) -> None:
     assert_peft_reloads(model, mixture(family), tmp_path)
 
 
+@pytest.mark.system
+def test_a_layer_whose_adapter_peft_would_drop_gets_none(tmp_path: Path) -> None:
+    pytest.importorskip("transformers.models.inkling2")
+    config = {"num_hidden_layers": 1, "layer_types": ["hybrid"], "head_dim": 16, "unpadded_vocab_size": VOCAB}
+    config |= {"n_routed_experts": 4, "num_experts_per_tok": 2}
+    model = adapt(miniature("inkling2_text", **config))
+    assert "the layers that LoRA cannot wrap" in text_of(model)
+    assert_peft_reloads(model, miniature("inkling2_text", **config), tmp_path)
+
+
 def test_roles_do_not_depend_on_the_names_of_classes() -> None:
     class MoeGatedRouterLookalike(nn.Linear):
         pass

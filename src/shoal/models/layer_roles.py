@@ -17,6 +17,8 @@ from shoal.models.compact import is_transposed
 
 _STATE_SPACE = ("falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h")
 """Their fused kernels read the weight of ``out_proj`` without calling it, so `peft` refuses to adapt it."""
+_RENAMED = ".sconv.weight_proj"
+"""Inkling 2 stores this layer as a bare tensor. `peft` renames its adapter likewise on loading, and then drops it."""
 _CONVOLUTIONS = (nn.Conv1d, nn.ConvTranspose1d)
 """Their weights have three dimensions, like a stack of experts."""
 
@@ -67,7 +69,8 @@ def layers_of(model: nn.Module) -> list[Layer]:
             return Role.EMBEDDING
         is_block_diagonal = hasattr(module, "n_groups")
         is_bypassed = is_state_space and path.endswith(".out_proj")
-        return Role.UNSUPPORTED if is_block_diagonal or is_bypassed else Role.LINEAR
+        is_renamed = is_published and path.endswith(_RENAMED)
+        return Role.UNSUPPORTED if is_block_diagonal or is_bypassed or is_renamed else Role.LINEAR
 
     def walk(path: str, module: nn.Module) -> Iterator[Layer]:
         if _is_linear(module) or isinstance(module, nn.Embedding):
