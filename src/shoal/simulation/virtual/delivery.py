@@ -189,18 +189,19 @@ class Delivery:
         def most(src: Peer, dst: Peer) -> float:
             if self.apart(src, dst):
                 return 0.0
-            strain = self._strain_on(src, dst)
+            strain = self.strain_on(src, dst)
             return (
                 math.inf if strain is None else strain.most(self._mean_latency(src, dst) + self._mean_latency(dst, src))
             )
 
         self.network.limit(most if self._partitions or self._strains else None, self._loop.time())
 
-    def _strain_on(self, src: Peer, dst: Peer) -> Strain | None:
+    def strain_on(self, src: Peer, dst: Peer) -> Strain | None:
+        """The degradation that is in force on a link, if any."""
         return next((strain for strain in reversed(self._strains) if (src, dst) in strain.links), None)
 
     def _mean_latency(self, src: Peer, dst: Peer) -> float:
-        strain = self._strain_on(src, dst)
+        strain = self.strain_on(src, dst)
         return self.network.latency(src, dst) if strain is None or strain.latency is None else strain.latency
 
     # The `Source` protocol of the loop.
@@ -244,7 +245,7 @@ class Delivery:
     def _latency(self, src: Peer, dst: Peer) -> float:
         """The latency of the next message on this link, with jitter."""
         latency, jitter = self.network.latency(src, dst), self.network.jitter(src, dst)
-        if self._strains and (strain := self._strain_on(src, dst)) is not None:
+        if self._strains and (strain := self.strain_on(src, dst)) is not None:
             latency = self._mean_latency(src, dst)
             jitter = jitter if strain.jitter is None else strain.jitter
         if not jitter:

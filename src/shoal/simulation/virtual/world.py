@@ -114,7 +114,7 @@ class VirtualWorld(PeerWorld):
         lent = body.tensors if self.numeric else ()
         copies = tuple(t.detach().clone(memory_format=torch.contiguous_format) for t in lent)
         message = Message(self.me, tag, Payload(copies, body.nbytes, body.codec), self._mark(to))
-        transfer = Transfer(self._address, target, message, lent, self._loop.create_future(), self._charge(message))
+        transfer = Transfer(self._address, target, message, lent, self._loop.create_future(), self._charge(message, to))
         self._shared.post.send(transfer)
         try:
             await transfer.done
@@ -131,13 +131,15 @@ class VirtualWorld(PeerWorld):
         done = self._loop.create_future()
         done.add_done_callback(lambda done: done.exception())  # ignore a failed receiver
         message = Message(self.me, Tag(ROSTER, 0, (text,)), Payload((), len(text)))
-        charged = self._charge(replace(message, body=Payload((), 0)))  # the text travels in the tag
+        charged = self._charge(replace(message, body=Payload((), 0)), to)  # the text travels in the tag
         self._shared.post.send(Transfer(self._address, target, message, (), done, charged))
 
-    def _charge(self, message: Message) -> int | None:
+    def _charge(self, message: Message, to: Peer) -> int | None:
         wire = self._shared.wire
         if wire is None:
             return None
+        if self._shared.post.strain_on(self.me, to) is not None:  # heartbeats to the others do not take that path
+            return wire.charge(message, self.now(), connections=1)
         connected = self.peers if self.roster is None else self.roster.here
         return wire.charge(message, self.now(), connections=len(connected) - 1)
 
