@@ -253,14 +253,16 @@ def _cheap_slow_paths(played: Played) -> Iterator[str]:
 
 
 def _is_harmless(played: Played, path: Event) -> bool:
-    """Whether nobody can have noticed a slow `path`: both its ends train, and the steps take as long as predicted."""
+    """Whether nobody can have noticed a slow `path`: the steps take as long as predicted, and its ends either both
+    train, or have never trained together."""
     schedule = played.schedule
-    choice = [event.fields for event in played.events_of("synchronisation") if event.at < schedule.ended_at][-1]
+    choices = [event.fields for event in played.events_of("synchronisation") if event.at < schedule.ended_at]
+    choice = choices[-1]
     predicted = schedule.step_s * sum(choice["shares"].values()) / schedule.batch / choice["step_s"]
     links = [event for event in played.events_of("link") if event.at > path.at]
     is_measured = any((event.peer, event.fields["to"]) == path.members for event in links)
-    has_workers = all(choice["shares"].get(member) for member in path.members)
-    return has_workers and not is_measured and LATE * _pace(played) > predicted
+    is_used = [all(each["shares"].get(member) for member in path.members) for each in choices]
+    return (is_used[-1] or not any(is_used)) and not is_measured and LATE * _pace(played) > predicted
 
 
 def _true_notes(played: Played) -> Iterator[str]:

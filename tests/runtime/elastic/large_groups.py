@@ -5,6 +5,7 @@ The run would take days. Its events fall into the first minutes, the links are t
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from random import Random
 
@@ -22,6 +23,9 @@ NOTICING_S = 60.0
 QUIET_S = 45.0
 """After the last event, roles have `SETTLING_S` to settle, and `NOTICING_S` more beside a slow path. The group's pace
 is then measured for `QUIET_S`."""
+DOUBLING_S = 50.0
+"""With shards, the origins begin alone. The others get snapshots in rounds of this length, each of which doubles the
+members that have the model."""
 
 
 def draw(seed: int) -> Schedule:
@@ -49,6 +53,8 @@ def draw(seed: int) -> Schedule:
     schedule = wider.with_one_direction(random, _with_path(random, schedule))
     steady_at = max((event.until for event in schedule.events), default=0.0)
     settling_s = SETTLING_S if schedule.events or schedule.has_shards else FIRST_EVENT_S
+    if schedule.has_shards:
+        settling_s = max(settling_s, DOUBLING_S * math.ceil(math.log2(len(members))) - steady_at)
     if schedule.of_kind(*SLOW):
         settling_s += NOTICING_S
     return schedule.with_events(Event(steady_at + settling_s + QUIET_S, "shoal end", (schedule.host,)))
