@@ -8,13 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from runtime.elastic.crowds import BATCH, HOST, Crowd, Measured, measure
+from runtime.elastic import checks
+from runtime.elastic.crowds import BATCH, HOST, Crowd, Measured, cluster_of, measure
+from runtime.elastic.drawing import draw
+from runtime.elastic.playing import play
 from runtime.elastic.test_night import KEEP_S, MIDWAY_S, STEPS, D, MakeJob, notes, three
 from runtime.elastic.test_returns import steps_of
 from runtime.worker.test_own_trouble import A, B, C
-from shoal.core.world import Peer
+from shoal.core.world import Payload, Peer, Tag, World
 from shoal.runtime.worlds.membership.voting import CUT_S
+from shoal.runtime.worlds.process_peers import HEARTBEATS
 from shoal.simulation.virtual.faults import Arrive, Partition, Strain
+from shoal.simulation.virtual.simulation import Simulation
+from shoal.simulation.virtual.wire import HEARTBEAT, HEARTBEAT_BYTES, Wire
 
 pytestmark = pytest.mark.system
 
@@ -73,6 +79,31 @@ def test_a_slow_path_that_has_recovered_is_noticed() -> None:
     assert measured[-1].fields["bandwidth_bytes_per_s"] > 10 * strain.bandwidth
 
 
+def test_a_slow_path_is_named_without_waiting_for_the_bursts_that_test_it() -> None:
+    """Beside the queued rounds, two of them would take over half a minute."""
+    strain = Strain(links=both_ways("friend-2", "friend-6"), at=20.0, seconds=math.inf, bandwidth=0.4e6 / 8)
+    run = measure(Crowd(members=12, seconds=35.0, faults=(strain,)))
+    (named_at,) = [at for at, text in run.notes if text.startswith("the path")]
+    assert named_at < strain.at + 30.0
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("receiver", "connections"), [("friend-1", 1), ("friend-2", 2)])
+def test_a_simulated_slow_path_carries_only_its_own_heartbeats(receiver: Peer, connections: int) -> None:
+    strain = Strain(links=both_ways(HOST, "friend-1"), at=0.0, seconds=math.inf, bandwidth=1e4)
+    wire = Wire(peer_deadline=HEARTBEATS)
+
+    async def program(world: World) -> None:
+        await world.sleep(10.5)
+        if world.me == HOST:
+            await world.send(receiver, Tag("text"), Payload((), 1))
+        elif world.me == receiver:
+            await world.recv(Tag("text"), source=HOST)
+
+    Simulation(cluster_of(Crowd(members=3), 3), faults=[strain], wire=wire).run(program)
+    assert wire.uploads[HOST][HEARTBEAT] == 10 * connections * HEARTBEAT_BYTES
+
+
 def both_ways(one: Peer, other: Peer) -> frozenset[tuple[Peer, Peer]]:
     return frozenset(permutations((one, other)))
 
@@ -98,3 +129,10 @@ def test_a_slow_path_costs_at_most_one_member_and_is_named(
     assert note.startswith("the path between {} and {} ".format(*sorted(min(links))))
     assert len(run.later_epochs) == 1
     assert sum(kinds.get("link-ping", 0) for kinds in run.uploads.values()) < 0.05 * members * run.most_bytes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [91033, 91158])
+def test_a_large_group_with_shards_settles_beside_a_slow_path(tmp_path: Path, seed: int) -> None:
+    """In the first, one end stands by, so the path carries nothing. In the second, 30 members wait for snapshots."""
+    assert checks.problems(play(draw(seed), tmp_path)) == []

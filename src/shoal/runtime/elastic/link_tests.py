@@ -96,7 +96,7 @@ class LinkTests:
         """Send a burst to each of `peers` in turn, until one is `within` seconds late, even behind `queued_bytes`.
         It may get only its share of an uplink that carries `flows` transfers."""
         for peer in peers:
-            nbytes = max(1, min(MAX_PING_BYTES, int(PING_S * self.near[peer][1])))
+            nbytes = self._burst_bytes(peer)
             deadline_s = self.seconds(peer, flows * nbytes + queued_bytes) + within
             try:
                 seconds = await self._pings.round_trip_s(peer, nbytes, within=deadline_s)
@@ -104,25 +104,44 @@ class LinkTests:
                 return peer
             except PeerLost:  # the roster reports it, unless the peer has only finished
                 continue
-            if seconds > CHANGED * self.seconds(peer, flows * nbytes) + PING_S / 2:
+            if seconds > self._slow_s(peer, flows):
                 self.was_slow = True
                 self._suspects.add(peer)
             else:
-                self._tested += 1
-                self._suspects.discard(peer)
+                self._record_pass(peer)
         return None
 
     async def first_slow(self, peers: Sequence[Peer], *, within: float, flows: int) -> Peer | None:
-        """Test the links to `peers` in turn, until one is slow twice in a row. Once may be a pause of that peer."""
+        """Test the links to `peers` in turn, until one is slow twice in a row. Once may be a pause of that peer, so it
+        gets `within` seconds to answer an echo in between."""
         for peer in peers:
-            for _ in range(2):
-                if await self.first_stalled([peer], within=within, queued_bytes=0, flows=flows):
-                    self._suspects.add(peer)
-                if peer not in self._suspects:
-                    break
-            else:
-                return peer
+            with suppress(PeerLost):
+                if await self._is_slow(peer, flows):
+                    await self._pings.unresponsive({peer: within})
+                    if await self._is_slow(peer, flows):
+                        return peer
         return None
+
+    async def _is_slow(self, peer: Peer, flows: int) -> bool:
+        """Send a burst, and give it up once it is late. The slower a path is, the longer it would take to say so."""
+        try:
+            await self._pings.round_trip_s(peer, self._burst_bytes(peer), within=self._slow_s(peer, flows))
+        except Late:
+            self._suspects.add(peer)
+            return True
+        self._record_pass(peer)
+        return False
+
+    def _burst_bytes(self, peer: Peer) -> int:
+        return max(1, min(MAX_PING_BYTES, int(PING_S * self.near[peer][1])))
+
+    def _slow_s(self, peer: Peer, flows: int) -> float:
+        """The time after which a burst is late, on an uplink that carries `flows` transfers."""
+        return CHANGED * self.seconds(peer, flows * self._burst_bytes(peer)) + PING_S / 2
+
+    def _record_pass(self, peer: Peer) -> None:
+        self._tested += 1
+        self._suspects.discard(peer)
 
     async def is_faster(self, peer: Peer) -> bool:
         """Whether either direction of the link to `peer` is clearly faster than it was."""
