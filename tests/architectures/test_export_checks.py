@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -89,6 +90,17 @@ def test_without_losses_the_tensors_show_the_rounding(
     assert "of the change in its weights; the export is therefore in float32" in exported.messages
     assert {"samples": "samples are not on this machine", "memory": "not fit"}[lacking] in exported.check["obstacle"]
     assert dtypes_in(exported.folder) == {torch.float32}
+
+
+def test_the_base_of_an_adapter_needs_main_memory_for_its_own_type(
+    shoal: Shoal, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save_miniature("llama", tmp_path / "model", dtype=torch.float32, num_hidden_layers=1)
+    step = train(shoal, tmp_path, **LORA)
+    memory = 0.9 * (tmp_path / "model" / "model.safetensors").stat().st_size
+    monkeypatch.setattr(export_check, "cgroups", SimpleNamespace(memory_bytes=lambda: memory))
+    check = export(shoal, step, tmp_path / "out").check
+    assert check["passed"] and "main memory, which is too small" in check["obstacle"]
 
 
 def test_a_quantised_run_never_loads_its_base_model_in_16_bits(

@@ -174,8 +174,9 @@ class Checker:
         job = self._job.with_values({"model.revision": draft.job.model.revision})
         placement, model = _placed(job, lambda job: export.trained(job, self._checkpoint, peers).model)
         count = sum(parameter.numel() for parameter in model.parameters())
-        nbytes = count * (draft.dtype or torch.bfloat16).itemsize
-        if nbytes > weight_files.nbytes(model.parameters()):
+        held = weight_files.nbytes(model.parameters())
+        nbytes = held if draft.dtype is None else count * draft.dtype.itemsize  # an adapter's base may be in float32
+        if nbytes > held:
             raise _NoLosses("the export takes more memory than the trained model")
         if nbytes > USABLE * min(cgroups.memory_bytes(), heap.usable_bytes()):
             raise _NoLosses("transformers loads it into main memory, which is too small")
