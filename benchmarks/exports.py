@@ -4,7 +4,10 @@
     python benchmarks/exports.py build/exports.jsonl gpt2 mamba # these again
 
 Each miniature takes one step with LoRA. Its adapter and its merged model are then loaded with the code of their cards,
-and transformers computes their loss on one record at a time. All architectures take about 10 minutes of one core.
+and transformers computes their loss on one record at a time.
+
+With transformers 5.27 and peft 0.22, the 204 architectures took 5 CPU minutes. Of the 198 that have a miniature, 195
+train, and both their exports reload. The other three are refused before training, as ``docs/limits.md`` says.
 """
 
 from __future__ import annotations
