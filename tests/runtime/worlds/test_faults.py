@@ -268,6 +268,18 @@ def test_an_unreachable_peer_is_given_up_at_the_deadline(how: Partition | Crash,
     assert results["p0001"].peer == ("p0000" if isinstance(how, Partition) else "p0001")
 
 
+def test_a_send_across_a_partition_fails_at_the_deadline_although_its_receiver_has_exited() -> None:
+    async def program(world: World) -> float:
+        await world.sleep(2.0 + place(world))
+        if place(world) == 0:
+            with pytest.raises(PeerLost, match="silent for 15 s"):
+                await world.send(world.peers[1], Tag("x"), only_bytes(100))
+        return world.now()
+
+    cut = Partition((("p0001",),), at=1.0, seconds=60.0)
+    assert Simulation(flat(2), faults=[cut]).run(program) == {"p0000": 16.0, "p0001": 3.0}
+
+
 @pytest.mark.parametrize("expand", [False, True])
 def test_a_short_cut_only_takes_time(expand: bool) -> None:
     """Messages and sums wait for its end."""

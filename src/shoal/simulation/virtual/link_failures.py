@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from shoal.errors import PeerLost
 from shoal.simulation.virtual.clock import tell
+from shoal.simulation.virtual.delivery import Address
 from shoal.simulation.virtual.faults import Fault, Partition, Strain
 from shoal.simulation.virtual.worker import Supervisor
 
@@ -42,11 +43,17 @@ class LinkFailures:
         for one in workers:
             for other in workers:
                 if one.peer < other.peer and partition.cuts(one.peer, other.peer):
-                    for transfer in self._post.disconnect(one.address, other.address):
-                        lost = transfer.target.peer
-                        tell(transfer.done, error=PeerLost(lost, transfer.message.tag.step, why))
+                    self._disconnect(one.address, other.address, why)
                     self._run.lose([one], other, why)
                     self._run.lose([other], one, why)
+        for one in workers:  # the receivers that are left have exited behind the partition
+            for transfer in [*one.address.underway.values()]:
+                if partition.cuts(one.peer, transfer.target.peer):
+                    self._disconnect(one.address, transfer.target, why)
+
+    def _disconnect(self, one: Address, other: Address, why: str) -> None:
+        for transfer in self._post.disconnect(one, other):
+            tell(transfer.done, error=PeerLost(transfer.target.peer, transfer.message.tag.step, why))
 
     def _unite(self, partition: Partition) -> None:
         self._post.unite(partition)
