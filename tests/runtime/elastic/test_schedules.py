@@ -120,6 +120,15 @@ def test_a_founder_that_is_cut_off_before_it_has_the_model_says_so_and_waits(tmp
     assert played.last_launch("e").fields("waiting")[-1]["text"].endswith(NO_MODEL)
 
 
+def test_friends_that_keep_the_model_send_it_without_timing_a_pass(tmp_path: Path) -> None:
+    """That would take 10 s."""
+    events = Event(30.0, "crash", ("b",)), Event(200.0, "relaunch", ("b",))
+    played = play(replace(draw(92498), steps=8, speeds={"b": 1.0, "c": 0.5}, events=events), tmp_path)
+    assert checks.problems(played) == []
+    (loading_at,) = (at for at, report in played.finishers["c"].reports if "loading" in report.fields.get("text", ""))
+    assert played.finishers["b"].ended < loading_at + 2.0
+
+
 def test_a_pool_saves_checkpoints_although_its_members_change_at_every_step(tmp_path: Path) -> None:
     schedule = draw(7582)
     lapses, sleep = schedule.events
