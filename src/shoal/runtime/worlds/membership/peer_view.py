@@ -95,9 +95,10 @@ class PeerView:
         return best if self._is_outranked_by(best) else None
 
     def unreached(self) -> tuple[Peer, ...]:
-        """The peers whose missing connections keep this one from joining the membership that ranks highest."""
+        """The peers whose missing connections keep this one from joining the membership that ranks highest. It may
+        meanwhile ask a lesser one, which is usually about to join that too."""
         best = max(self.elsewhere.values(), key=rank, default=None)
-        if best is None or not self._is_outranked_by(best) or self.preferred() is not None:
+        if best is None or not self._is_outranked_by(best):
             return ()
         return tuple(peer for peer in best.peers if peer not in self.here)
 

@@ -402,7 +402,8 @@ class Roster:
         self._consider()
 
     def _repeat(self) -> None:
-        if not self._view.unreached():  # a missing connection may last, and its end is an event
+        only_waits = self._view.unreached() and self._view.preferred() is None
+        if not only_waits:  # a missing connection may last, and its end is an event
             self._notes.again(self.here - self._view.shut_out.keys())
         recipients = {*self._view.elsewhere, *self._view.shut_out}
         if self._voting.ballot is not None:
