@@ -12,7 +12,7 @@ from shoal.runtime.elastic.links import wanted_links
 from shoal.runtime.elastic.monitor import HICCUP_S
 from shoal.runtime.elastic.replicas.bases import SNAPSHOT_CODEC
 from shoal.runtime.elastic.reports import MemberLinks
-from shoal.simulation.virtual.faults import Strain
+from shoal.simulation.virtual.faults import Freeze, Strain
 from shoal.simulation.virtual.wire import PACKET_BYTES, PACKET_OVERHEAD_BYTES
 
 pytestmark = pytest.mark.system
@@ -109,6 +109,14 @@ def test_stalls_of_ten_seconds_begin_no_epoch(crowd, every_s):
     run = measure(replace(crowd, stall_every_s=every_s, seconds=every_s))
     assert not run.later_epochs
     assert run.speed_up > 0.85 * measure(crowd).speed_up
+
+
+def test_a_member_that_has_slept_during_a_pass_soon_times_another():
+    """The first makes it seem so slow that it stands by."""
+    sleep = Freeze("friend-1", 20.0, 25.0)
+    run = measure(replace(FOUR, seconds=130.0, faults=(sleep,)))
+    assert any(event.fields["roles"].get(sleep.peer) == "standby" for event in run.later_epochs)
+    assert sleep.peer in workers(run)
 
 
 @SLOW

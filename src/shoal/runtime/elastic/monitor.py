@@ -188,6 +188,7 @@ class Monitor:
         speed = self.speed
         if speed.has_dropped:
             speed.forget(keep_last=True)
+            self._probe_at = 0.0  # that one timing may only have included a sleep
         elif speed.is_overdue:
             self._alarm_backoff *= 2
         speed.is_overdue = False

@@ -374,9 +374,10 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
 
     async def follow(self, last: Parts | None, notice: LeaderNotice) -> None:
         monitor = self._monitor
-        if notice.report is not None and (fields := notice.report.step_fields) is not None and monitor.wants_probe:
-            monitor.probed(await self._participant(last).measure_again(monitor.speed))
-            monitor.judge_own_speed(fields["step"])
+        if notice.report is not None and (fields := notice.report.step_fields) is not None:
+            if monitor.wants_probe:
+                monitor.probed(await self._participant(last).measure_again(monitor.speed))
+            monitor.judge_own_speed(fields["step"])  # a probe may have come too early in the epoch to act on
         if notice.over:
             self._is_left_out = True
             self._member.note(LEFT_OUT, notice.step)
