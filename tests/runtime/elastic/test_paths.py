@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from itertools import permutations
 from pathlib import Path
 
@@ -12,10 +13,12 @@ from runtime.elastic import checks
 from runtime.elastic.crowds import BATCH, HOST, Crowd, Measured, cluster_of, measure
 from runtime.elastic.drawing import draw
 from runtime.elastic.playing import play
+from runtime.elastic.schedules import Event
 from runtime.elastic.test_night import KEEP_S, MIDWAY_S, STEPS, D, MakeJob, notes, three
 from runtime.elastic.test_returns import steps_of
 from runtime.worker.test_own_trouble import A, B, C
-from shoal.core.world import Payload, Peer, Tag, World
+from shoal.core.world import Members, Payload, Peer, Tag, World
+from shoal.runtime.worlds.membership.peer_view import PeerView
 from shoal.runtime.worlds.membership.voting import CUT_S
 from shoal.runtime.worlds.process_peers import HEARTBEATS
 from shoal.simulation.virtual.faults import Arrive, Partition, Strain
@@ -63,6 +66,14 @@ def test_a_host_gets_the_kept_model_from_the_members_that_it_reaches(make_job: M
     members.check_exports((A, B, C))
 
 
+@pytest.mark.quick
+def test_a_member_remains_shut_out_when_it_meets_another_that_is_alone() -> None:
+    """That one is on its way to the group, and will not take it in."""
+    elsewhere = {B: Members(5, (A, B), 20, 1), D: Members(3, (D,), 10, 2)}
+    view = PeerView(C, Members(2, (C,), 0, 3), {B, C, D}, elsewhere)
+    assert view.unreached() == (A,)
+
+
 def steps_per_s(run: Measured) -> float:
     """The job's steps in each of the run's last 60 s."""
     steps = [(event.at, event.fields["step"]) for event in run.events_of("step")]
@@ -85,6 +96,15 @@ def test_a_slow_path_is_named_without_waiting_for_the_bursts_that_test_it() -> N
     run = measure(Crowd(members=12, seconds=35.0, faults=(strain,)))
     (named_at,) = [at for at, text in run.notes if text.startswith("the path")]
     assert named_at < strain.at + 30.0
+
+
+def test_a_spare_finds_a_slow_path_to_it_before_the_workers_wait(tmp_path: Path) -> None:
+    """They would let it fall 64 steps behind."""
+    end = Event(80.0, "shoal end", (HOST,))
+    events = Event(20.0, "slow direction", ("friend-7", HOST)), end
+    played = play(replace(draw(93207), events=events), tmp_path)
+    assert played.events_of("roles")[0].fields["roles"][HOST] == "spare"
+    assert any(note.startswith("the path between friend-7 and host") for note in played.last_launch(HOST).notes)
 
 
 @pytest.mark.quick

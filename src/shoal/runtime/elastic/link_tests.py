@@ -96,7 +96,7 @@ class LinkTests:
         """Send a burst to each of `peers` in turn, until one is `within` seconds late, even behind `queued_bytes`.
         It may get only its share of an uplink that carries `flows` transfers."""
         for peer in peers:
-            nbytes = self._burst_bytes(peer)
+            nbytes = _burst_bytes(self.near[peer])
             deadline_s = self.seconds(peer, flows * nbytes + queued_bytes) + within
             try:
                 seconds = await self._pings.round_trip_s(peer, nbytes, within=deadline_s)
@@ -104,40 +104,36 @@ class LinkTests:
                 return peer
             except PeerLost:  # the roster reports it, unless the peer has only finished
                 continue
-            if seconds > self._slow_s(peer, flows):
+            if seconds > _late_s(self.near[peer], flows):
                 self.was_slow = True
                 self._suspects.add(peer)
             else:
                 self._record_pass(peer)
         return None
 
-    async def first_slow(self, peers: Sequence[Peer], *, within: float, flows: int) -> Peer | None:
-        """Test the links to `peers` in turn, until one is slow twice in a row. Once may be a pause of that peer, so it
-        gets `within` seconds to answer an echo in between."""
+    async def first_slow(self, peers: Sequence[Peer], *, within: float, flows: int, is_inbound: bool) -> Peer | None:
+        """Test the links to `peers` in turn, or those from them, until one is slow twice in a row. Once may be a pause
+        of that peer, so it gets `within` seconds to answer an echo in between."""
         for peer in peers:
             with suppress(PeerLost):
-                if await self._is_slow(peer, flows):
+                if await self._is_slow(peer, flows, is_inbound=is_inbound):
                     await self._pings.unresponsive({peer: within})
-                    if await self._is_slow(peer, flows):
+                    if await self._is_slow(peer, flows, is_inbound=is_inbound):
                         return peer
         return None
 
-    async def _is_slow(self, peer: Peer, flows: int) -> bool:
-        """Send a burst, and give it up once it is late. The slower a path is, the longer it would take to say so."""
+    async def _is_slow(self, peer: Peer, flows: int, *, is_inbound: bool) -> bool:
+        """Time a burst, and give it up once it is late. The slower a path is, the longer it would take to say so."""
+        link = (self.inbound if is_inbound else self.near)[peer]
+        nbytes = _burst_bytes(link)
+        ping = partial(self._pings.round_trip_s, peer, within=_late_s(link, flows))
         try:
-            await self._pings.round_trip_s(peer, self._burst_bytes(peer), within=self._slow_s(peer, flows))
+            await (ping(0, reply_bytes=nbytes) if is_inbound else ping(nbytes))
         except Late:
             self._suspects.add(peer)
             return True
         self._record_pass(peer)
         return False
-
-    def _burst_bytes(self, peer: Peer) -> int:
-        return max(1, min(MAX_PING_BYTES, int(PING_S * self.near[peer][1])))
-
-    def _slow_s(self, peer: Peer, flows: int) -> float:
-        """The time after which a burst is late, on an uplink that carries `flows` transfers."""
-        return CHANGED * self.seconds(peer, flows * self._burst_bytes(peer)) + PING_S / 2
 
     def _record_pass(self, peer: Peer) -> None:
         self._tested += 1
@@ -168,3 +164,14 @@ class LinkTests:
             if seconds < self.echo_s(peer) + PING_S or world.now() - began > patience * seconds:
                 return
             await world.sleep(min(seconds, pause_s))
+
+
+def _burst_bytes(link: tuple[float, float]) -> int:
+    _, bandwidth = link
+    return max(1, min(MAX_PING_BYTES, int(PING_S * bandwidth)))
+
+
+def _late_s(link: tuple[float, float], flows: int) -> float:
+    """The time after which a burst is late, if its sender's uplink carries `flows` transfers."""
+    latency_s, bandwidth = link
+    return CHANGED * (2 * latency_s + flows * _burst_bytes(link) / bandwidth) + PING_S / 2

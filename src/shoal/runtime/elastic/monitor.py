@@ -170,8 +170,9 @@ class Monitor:
         self.links.is_outdated = self._tests.was_slow = False
         self._delayed.clear()
         self._durations.clear()
-        if forecast is not None and self._follows_links:
+        if forecast is not None:
             self._lasting_delay = LastingDelay(forecast.step_s, len(self._successors))
+        if forecast is not None and self._follows_links:
             self._stalls.watch(lambda: self._limits_in_steps(forecast))
 
     def begin_bypassed(self) -> None:
@@ -236,6 +237,8 @@ class Monitor:
             self.judge_own_speed(done)
         if (forecast := self._active_forecast) is not None and self._follows_links:
             self._judge_links(forecast, waiting_s)
+        elif forecast is not None and self.links.measures and forecast.flows > 1:  # nobody waits yet for a late spare
+            self._begins_search(forecast)
         self._tests.was_slow = False
 
     @property
@@ -325,13 +328,8 @@ class Monitor:
             else:
                 self._measure_again("a link is slower than it was")
             return
-        if not forecast.can_measure or self._world.members.bypassed:
-            return
-        is_idle = self._task is None or self._task.done()
         may_go_unnoticed = forecast.flows > 1 or len(self._world.peers) > SMALL_GROUP
-        can_afford = now - links.measured_at > (self._link_backoff - 1) * PATIENCE * measuring_s
-        if may_go_unnoticed and can_afford and is_idle and self._lasting_delay.begins_test(now):
-            self._spawn(self._look_for_slow_path(forecast))
+        if not self._can_measure(forecast) or (may_go_unnoticed and self._begins_search(forecast)):
             return
         patience_s = PATIENCE * (measuring_s if self._link_backoff > 1 else SHORTEST_MEASUREMENT_S)
         interval_s = self._link_backoff * patience_s * max(1.0, len(self._world.peers) / MOST_TESTERS)
@@ -341,11 +339,31 @@ class Monitor:
             self._tested_at = now
             if self._could_gain is None:
                 self._could_gain = forecast.gain_with_links(FASTER) > LINK_GAIN
-            if (self._could_gain or self._behind_slow_paths) and is_idle:
+            if (self._could_gain or self._behind_slow_paths) and self._is_idle:
                 self._spawn(self._look_for_faster_links())
 
+    @property
+    def _is_idle(self) -> bool:
+        return self._task is None or self._task.done()
+
+    def _can_measure(self, forecast: EpochForecast) -> bool:
+        return forecast.can_measure and not self._world.members.bypassed
+
+    def _begins_search(self, forecast: EpochForecast) -> bool:
+        """Look for a slow path if the steps are lastingly late. Returns whether it does."""
+        now = self._world.now()
+        measuring_s = max(SHORTEST_MEASUREMENT_S, self.links.measuring_s)
+        can_afford = now - self.links.measured_at > (self._link_backoff - 1) * PATIENCE * measuring_s
+        begins = self._can_measure(forecast) and can_afford and self._is_idle and self._lasting_delay.begins_test(now)
+        if begins:
+            self._spawn(self._look_for_slow_path(forecast))
+        return begins
+
     async def _look_for_slow_path(self, forecast: EpochForecast) -> None:
-        peer = await self._tests.first_slow(self._successors, within=LONGEST_STALL_S, flows=forecast.flows)
+        """A worker tests the links on which it sends, and a spare those on which it receives."""
+        peer = await self._tests.first_slow(
+            self._successors, within=LONGEST_STALL_S, flows=forecast.flows, is_inbound=not self._follows_links
+        )
         if peer is not None and forecast.lag:
             await self._give_up_rounds(peer)
         elif peer is not None:
