@@ -83,6 +83,12 @@ def _were_connected(played: Played, one: Launch, other: Launch, since: float, un
     return not any(event.at < until and since < event.until for event in apart)
 
 
+def _was_shut_out(played: Played, member: str, peers: list[str], since: float, until: float) -> bool:
+    """Whether its path to one of `peers` was cut. It could then not join them, with whatever steps it was ahead."""
+    cuts = [cut for cut in played.schedule.of(member, "cut") if not {*cut.members}.isdisjoint(peers)]
+    return any(cut.at < until and since < cut.until for cut in cuts)
+
+
 def _steps_of(played: Played, launch: Launch) -> list[tuple[float, int]]:
     """When it has done which step."""
     events = [e for e in played.events_of("step") if e.peer == launch.member and launch.began < e.at <= launch.ended]
@@ -101,7 +107,8 @@ def _no_repeated_work(played: Played) -> Iterator[str]:
             for at, step in own:
                 is_apart = other.member not in peers[at]
                 is_done = is_apart and any(done >= step and then < at - meeting_s for then, done in others)
-                if is_done and _were_connected(played, launch, other, at - meeting_s, at):
+                can_join = is_done and not _was_shut_out(played, other.member, peers[at], at - meeting_s, at)
+                if can_join and _were_connected(played, launch, other, at - meeting_s, at):
                     yield f"work: {launch.member} repeats step {step} at {at:.0f} s, although it reaches {other.member}"
                     break
 
