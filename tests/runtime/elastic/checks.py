@@ -230,11 +230,13 @@ def handed_over(played: Played) -> list[str]:
 
 
 def _samples(played: Played) -> Iterator[str]:
-    """The model has learnt from as many samples as its steps had, less those that it reports as drawn again."""
+    """The model has learnt from as many samples as its steps had, less those that it reports as drawn again. No further
+    ones are read, unless members have trained apart on their own blocks of a sharded corpus, all of which count."""
     schedule = played.schedule
     total = schedule.steps * schedule.batch
     again = max(played.finishers[member].outcome.again for member in together(played))
-    if len(played.drawn) < total - again or max(played.drawn) >= total:
+    may_read_more = schedule.has_shards and schedule.layout != "pool" and invariants.have_trained_apart(played)
+    if len(played.drawn) < total - again or (max(played.drawn) >= total and not may_read_more):
         yield f"samples: {len(played.drawn)} were read, up to number {max(played.drawn)}, of {total} less {again}"
     if _marks_are_reliable(played):
         marked = int(played.exports[together(played)[0]][materials.MARKS].count_nonzero())

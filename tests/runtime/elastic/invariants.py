@@ -95,6 +95,14 @@ def _steps_of(played: Played, launch: Launch) -> list[tuple[float, int]]:
     return [(event.at, event.fields["step"]) for event in events]
 
 
+def have_trained_apart(played: Played) -> bool:
+    """Whether two members have each taken the same step in an epoch without the other."""
+    steps = [{step: _peers_at(launch, at) for at, step in _steps_of(played, launch)} for launch in played.launches]
+    return any(
+        {*one[step]}.isdisjoint(other[step]) for one, other in combinations(steps, 2) for step in one.keys() & other
+    )
+
+
 def _no_repeated_work(played: Played) -> Iterator[str]:
     """Nobody takes a step that a member outside its epoch has done, once they have had the time to meet."""
     schedule = played.schedule

@@ -49,6 +49,11 @@ def lose_a_sample(played: Played) -> None:
     played.exports[checks.together(played)[0]][materials.MARKS][40] = 0.0
 
 
+def read_a_further_sample(played: Played) -> None:
+    played.drawn |= {len(played.drawn)}
+    played.schedule = replace(played.schedule, has_shards=True)
+
+
 def delay_the_steps(played: Played) -> None:
     delay_s = checks.SLOWDOWN * materials.alone(played.schedule).seconds - checks.last_step_at(played) + 1
     played.events = [replace(event, at=event.at + delay_s) for event in played.events]
@@ -127,6 +132,7 @@ def send_the_model_twice(played: Played) -> None:
 
 MUTATIONS: list[tuple[Schedule, Mutation, list[str]]] = [
     (CALM, lose_a_sample, ["model:", "exactness:", "samples:", "result: neither"]),
+    (CALM, read_a_further_sample, ["samples:"]),
     (CALM, delay_the_steps, ["time:"]),
     (CALM, change_an_offered_model, ["result: the finished model"]),
     (CALM, repeat_a_step, ["work:"]),
