@@ -256,7 +256,8 @@ def _loaded(draft: Draft, *, has_lean_head: bool) -> nn.Module:
     if missing := [str(each.message) for each in caught if "missing adapter keys" in str(each.message)]:
         raise Mismatch(f"peft does not find all of its tensors: {missing[0][:200]}")
     model.requires_grad_(False)
-    for config in (getattr(module, "config", None) for module in model.modules()):
+    configs: list[Any] = [getattr(module, "config", None) for module in model.modules()]
+    for config in configs:
         if getattr(config, "use_cache", False):
             config.use_cache = False  # a cache would let the records of a packed sample see each other
     if any(parameter.dtype in HALVES for parameter in model.parameters()):

@@ -88,8 +88,12 @@ def _compare_adapters(draft: Draft) -> None:
     job = draft.job.with_values({"model.adapt.initial": str(draft.folder.absolute())})
     models = [loading.unloaded(job, weights=False, corpus=loading.outline(job)).model, draft.model]
     _compare(*(peft.get_peft_model_state_dict(model, save_embedding_layers=False) for model in models))
-    scales = [{path: m.scaling for path, m in model.named_modules() if hasattr(m, "lora_A")} for model in models]
-    _compare_settings(*scales)
+    exported, trained = map(_scales, models)
+    _compare_settings(exported, trained)
+
+
+def _scales(model: Any) -> dict[str, Any]:
+    return {path: module.scaling for path, module in model.named_modules() if hasattr(module, "lora_A")}
 
 
 def _initial_tensors(draft: Draft) -> dict[str, Tensor]:
