@@ -133,10 +133,20 @@ def _true_ending(played: Played) -> Iterator[str]:
         if launch.member in host.outcome.unreached:
             if _were_connected(played, host, launch, schedule.ended_at - _ending_s(played), host.ended):
                 yield f"end: {launch.member} is said not to answer"
+        elif _has_joined_the_unreached(played, launch.member):
+            continue
         elif any(at > host.ended + schedule.step_s for at, _ in _steps_of(played, launch)):
             yield f"end: {launch.member} trains on after the end at {host.ended:.0f} s"
     if host.ended > schedule.ended_at + _ending_s(played):
         yield f"end: it takes until {host.ended:.0f} s"
+
+
+def _has_joined_the_unreached(played: Played, member: str) -> bool:
+    """Whether it has never met the host, which cannot name it, but has met one that the host says may train on."""
+    met = {
+        other for event in played.events_of("roles") if member in (roles := event.fields["roles"]) for other in roles
+    }
+    return played.schedule.host not in met and not met.isdisjoint(played.ending.outcome.unreached)
 
 
 def _ending_s(played: Played) -> float:
