@@ -220,6 +220,11 @@ class Deltas(Method):
         return f"{text} and an outer momentum of {self.momentum:g}" if self.momentum else text
 
     @property
+    def overlap(self) -> int:
+        """The most local steps from sending a delta to applying its update."""
+        return overlap_of(self.period)
+
+    @property
     def margin(self) -> float:
         return LOCAL_MARGIN * (LONG_MARGIN if self.period > PERIODS[-1] else 1.0)
 
@@ -244,7 +249,7 @@ class Deltas(Method):
         return max(
             slowed_s + 2 * nbytes * heads.handling_byte_s / heads.count,
             busy_s,
-            under_way_s / overlap_of(self.period),
+            under_way_s / self.overlap,
         )
 
     def steps_per_exact_step(self, *, workers: float, steps: float, all_weights: bool) -> float:

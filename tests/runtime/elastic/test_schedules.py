@@ -53,6 +53,7 @@ COVERED = {
     102: {"sleep", "host asleep at the end"},  # it wakes alone, and its step outlasts the ballot that admits it
     85: {"weak host", "staggered arrivals", "power-cut"},
     91070: {"latecomer", "call to a returning host"},  # the latecomer has gone before the host is called
+    92265: {"strides", "cut"},  # an evaluation is due while the rounds that repair a set-back are in flight
     235: {"relaunch", "latecomer", "hand-over"},
 }
 """Seed → what it is played for."""

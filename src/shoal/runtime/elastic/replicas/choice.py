@@ -10,7 +10,7 @@ from typing import Any
 from shoal.core.world import Peer
 from shoal.mixing.group_rule import effective_members
 from shoal.mixing.loss_costs import unmeasured
-from shoal.mixing.prices import Gradients, Method, method_of
+from shoal.mixing.prices import Deltas, Gradients, Method, method_of
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,6 +45,12 @@ class Choice:
     def period(self) -> int:
         """The period of streamed deltas, in the job's steps; 0 with any other method."""
         return math.ceil(self.stride * (self.options or {}).get("period", 0))
+
+    @property
+    def overlap(self) -> int:
+        """The most of the job's steps from sending a delta to applying its update; 0 with any other method."""
+        method = self.method
+        return math.ceil(self.stride * method.overlap) if isinstance(method, Deltas) else 0
 
     @property
     def outline(self) -> object:
