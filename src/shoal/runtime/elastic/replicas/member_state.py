@@ -22,6 +22,7 @@ from functools import cache
 
 from shoal.core.world import Peer
 from shoal.data import Drawn, Leases
+from shoal.mixing.agreed import OVERLAP
 from shoal.runtime.elastic.reports import UNMEASURED_LINK, MemberLinks
 from shoal.runtime.step.state_transfer import Move
 
@@ -388,6 +389,14 @@ def _has_trained_without(head: MemberState, other: MemberState) -> bool:
     )
 
 
+def _up_to_date(members: Mapping[Peer, MemberState]) -> list[Peer]:
+    """The `members` of one lineage, except spares that lag, whose earlier weights would set the mean back."""
+    head = max(members.values(), key=lambda each: each.done)
+    assert head.drawn is not None
+    workers = {peer for _, shares in head.drawn.shares for peer, share in shares.items() if share}
+    return sorted(peer for peer, each in members.items() if peer in workers or each.done >= head.done - OVERLAP)
+
+
 def _transfers(
     reports: Mapping[Peer, MemberState],
     partitions: Mapping[str, Mapping[Peer, MemberState]],
@@ -431,7 +440,7 @@ def _transfers(
             senders = dict[Peer, float]()
             for line in counting:
                 if line in averaged:
-                    members = sorted(peer for peer, each in partitions[line].items() if each.line == line)
+                    members = _up_to_date({peer: each for peer, each in partitions[line].items() if each.line == line})
                     members = [peer for peer in members if not reports[peer].is_doubted] or members
                     senders |= dict.fromkeys(members, weights[line] / len(members))
                     continue
