@@ -65,6 +65,13 @@ def test_buffers_and_parameters_outside_the_model_end_equal(capsys: pytest.Captu
     assert "differs" not in capsys.readouterr().err
 
 
+def test_frozen_batch_normalisation_is_accepted_and_stays_as_it_is(capsys: pytest.CaptureFixture[str]) -> None:
+    host = trained(Network().eval())
+    assert_equal(trained(Network().eval()), host)
+    assert not host["norm.running_mean"].any()
+    assert "norm." not in capsys.readouterr().err
+
+
 def test_a_late_friend_takes_the_buffers_when_it_joins() -> None:
     trained(Network())
     model = Network()
