@@ -124,6 +124,10 @@ class StreamedDeltas(BaseMixing):
     def hold_back(self, steps: int) -> None:
         self._held_back = steps
 
+    @property
+    def is_catching_up(self) -> bool:
+        return self._held_back >= self._period and (not self._applied or self._applied[-1].before is not None)
+
     def repair(self, steps: int) -> None:
         self._repair_steps = steps
 

@@ -101,6 +101,11 @@ class Rounds(Mixing, Protocol):
         model. The others send what they learned meanwhile, which its own contributions would only dilute."""
         ...
 
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether this member is held back for at least another period, and other members are still sending deltas."""
+        ...
+
     def repair(self, steps: int) -> None:
         """Suspend the outer momentum for these `steps`, because the agreed weights were set back. The deltas then
         restore earlier updates, which it must not lengthen again."""

@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 import torch
 
 from runtime.scripts.groups import Group, Setting, simulate
-from runtime.scripts.stand_in import Counter, Pace
+from runtime.scripts.stand_in import Counter, Pace, Taken
 from shoal.simulation.virtual.faults import Arrive, Crash
 
 pytestmark = pytest.mark.system
@@ -24,6 +25,7 @@ PAIR = Setting(
 )
 EXACT = 'mixing={name="adaptive", codec="none", late=false}'
 STREAMED = ('mixing={name="adaptive", period=16}',)
+SLOW_LINK = {"overrides": ['mixing={name="adaptive", period=4}'], "uplink_bytes_per_s": 4000.0}
 
 
 def played(root: Path, **changes: object) -> Group:
@@ -62,6 +64,35 @@ def test_no_step_is_lost_when_the_first_friend_finds_the_host_in_a_pause(tmp_pat
     group = played(tmp_path, paces=paces, overrides=[EXACT])
     assert counted(group) == {160}
     assert (group.taken("b")[0].at < 19.0 + pause_s) == (pause_s > 300)
+
+
+@pytest.mark.parametrize(
+    ("arrival_s", "has_same_seed", "needs_snapshot"), [(8.0, True, False), (8.0, False, True), (40.0, True, True)]
+)
+def test_an_early_friend_with_the_hosts_initial_weights_needs_no_snapshot(
+    tmp_path: Path, arrival_s: float, has_same_seed: bool, needs_snapshot: bool
+) -> None:
+    learners = [Counter(SIZE) for _ in ("job", "host", "friend")]
+    if not has_same_seed:
+        learners[-1].train(0, [], 1000.0, 1.0)
+    faults = [Arrive("b", arrival_s)]
+    group = played(tmp_path, learner=iter(learners).__next__, steps=80, faults=faults, **SLOW_LINK)
+    notes = [report.fields["text"] for _, report in group.finishers["a"].reports if report.kind == "note"]
+    assert any("while the model is sent" in note for note in notes) == needs_snapshot
+    assert group.taken("b")
+    assert 80 - 4 - 2 <= min(counted(group)) <= max(counted(group)) <= 80 + 4 / 2
+
+
+def test_a_friend_learns_nothing_from_outdated_weights_unless_the_host_leaves(tmp_path: Path) -> None:
+    def idle_steps(group: Group) -> list[Taken]:
+        return [each for each in group.taken("b") if not each.order.lr_factor]
+
+    setting = replace(PAIR, steps=80, faults=[Arrive("b", 8.0)], **SLOW_LINK)
+    usual = simulate(setting, tmp_path / "usual").raise_errors()
+    idle = idle_steps(usual)
+    assert 3 < len(idle) < 12 and idle == usual.taken("b")[: len(idle)]
+    left = simulate(replace(setting, stops={"a": [idle[1].at]}), tmp_path / "left")
+    assert "b" in left.finishers and len(idle_steps(left)) <= 4
 
 
 @pytest.mark.parametrize("friend", [PACE, Pace(row_s=0.1, copy_s=5.0)], ids=["trains", "stands by"])
@@ -115,6 +146,14 @@ def test_the_host_outlasts_a_script_that_hangs(tmp_path: Path, hangs_at: float, 
     group = played(tmp_path, paces={"a": PACE, "b": hung}, overrides=overrides)
     assert group.finishers["a"].ended < 160 * BATCH * PACE.row_s + 20
     assert overrides or counted(group) == {160}
+
+
+def test_a_very_slow_script_is_waited_for_only_as_long_as_the_others_patience(tmp_path: Path) -> None:
+    slow = Pace(row_s=3.0, delays=((50.0, math.inf),))  # it hangs in its third step, so its speed is known
+    group = played(tmp_path, paces={"a": PACE, "b": slow})
+    times = [each.at for each in group.taken("a")]
+    assert max(later - earlier for earlier, later in pairwise(times)) < 20
+    assert counted(group) == {160}
 
 
 @pytest.mark.parametrize("copy_s", [0.0, 0.05], ids=["as a spare", "on standby"])

@@ -85,6 +85,10 @@ class ScriptTrainer(Trainer):
         return self.shares[self.pipeline.route.name]
 
     @property
+    def _workers(self) -> int:
+        return sum(share > 0 for share in self.shares.values())
+
+    @property
     def _patience_s(self) -> float:
         return max(PATIENCE_S, PATIENCE_STEPS * self._rows * self._script.answer.row_s)
 
@@ -176,7 +180,7 @@ class ScriptTrainer(Trainer):
             "step",
             t,
             spans=self.drawn.spans(t, self.pipeline.route.name),
-            workers=sum(share > 0 for share in self.shares.values()),
+            workers=self._workers,
             loads=loads,
             replaces=script.is_outdated,
             due=due,
@@ -185,8 +189,17 @@ class ScriptTrainer(Trainer):
             **self._group_factors(),
         )
 
+    @property
+    def _only_warms_up(self) -> bool:
+        """Whether its steps only fill the optimizer's moments. From outdated weights they would repeat what its partner
+        has learned, and be added to that. Those of a larger share are worth more than they repeat."""
+        is_half_at_most = self._workers == 2 and self._rows <= math.ceil(sum(self.shares.values()) / 2)
+        return is_half_at_most and self._rounds is not None and self._rounds.is_catching_up
+
     def _group_factors(self) -> dict[str, float]:
         """The part of `shoal.mixing.group_rule` that leaves a script's batch and betas as they are."""
+        if self._only_warms_up:
+            return {"lr_factor": 0.0}
         if not self._script.channel.greeting.is_adaptive:
             return {}
         job = self.pipeline.job

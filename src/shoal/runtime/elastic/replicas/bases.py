@@ -1,9 +1,10 @@
 """Copies of earlier weights, from which streamed deltas can go on with members that lack the present ones.
 
 Any weights that all members have can be their agreed weights. Such a *base* is an 8-bit snapshot that was sent to a
-joiner, or the agreed weights at which members last parted, which a member that returns still has. Taking it *sets* the
-agreed weights *back*, but no member that has trained loses anything: what the base lacks is part of its difference from
-the agreed weights, and follows with its next deltas. Each period repairs about half of what is left.
+joiner, the agreed weights at which members last parted, which a member that returns still has, or the initial weights
+of scripts with one seed. Taking it *sets* the agreed weights *back*, but no member that has trained loses anything:
+what the base lacks is part of its difference from the agreed weights, and follows with its next deltas. Each period
+repairs about half of what is left.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import torch
 from torch import Tensor
 
 from shoal.compress import Packet, parse
+from shoal.core.loading import digest_of
 from shoal.core.state import Block
 from shoal.core.state.packing import Packed, Spool, pack, unpack
 from shoal.core.state.transfer import State
@@ -36,6 +38,9 @@ MOST_PERIODS = 8
 """A base that nobody is receiving is kept for this many periods. A snapshot is about as old when it has arrived."""
 MOST_PARTINGS = 2
 """How many copies of the agreed weights a member keeps on its disk."""
+INITIAL_STEPS = 2 * MOST_PERIODS
+"""The initial weights are a base for so many steps. They then need at most one period more of repair than a snapshot
+that has taken the shortest `MOST_PERIODS`."""
 VALUES = "values"
 
 
@@ -94,6 +99,7 @@ class Bases:
         self._folder = folder
         self._partings: list[dict[str, Base]] = []
         self._snapshot: dict[str, Base] = {}
+        self._initial: dict[str, Base] = {}
 
     def __getitem__(self, name: str) -> Base:
         return self._all()[name]
@@ -164,11 +170,27 @@ class Bases:
                 }
             )
 
+    async def keep_initial(self, participant: Participant) -> None:
+        """Keep the untrained parameters under their digest, unless the disk is full."""
+
+        def copy() -> dict[str, Base]:
+            values = [block.x.detach() for block in participant.blocks]
+            spool = Spool(self._folder)
+            kept = [spool.keep(pack({VALUES: each})) for each in values]
+            return {digest_of(values): Base(step=0, expires=INITIAL_STEPS, weights=lambda k, _: _values(kept[k]))}
+
+        with suppress(OSError):
+            self._initial = await self._world.run(copy, _copying(participant), timing={})
+
+    def drop_initial(self) -> None:
+        self._initial = {}
+
     def _add_snapshot(self, name: str, step: int, content: Content) -> None:
         self._snapshot = {name: Base(step=step, expires=math.inf, weights=partial(_decoded, content), content=content)}
 
     def _all(self) -> dict[str, Base]:
-        return {name: base for group in (*self._partings, self._snapshot) for name, base in group.items()}
+        groups = (self._initial, *self._partings, self._snapshot)
+        return {name: base for group in groups for name, base in group.items()}
 
 
 class _Parting:

@@ -65,6 +65,10 @@ class CatchUp:
             return replace(state, snapshot=self._downloading, received=received)
         return replace(state, snapshot=self._bases.snapshot, received=float(bool(self._bases.snapshot)))
 
+    async def keep_initial(self, participant: Participant) -> None:
+        """Before any step: keep the weights, with which an early joiner that has the same needs no snapshot."""
+        await self._bases.keep_initial(participant)
+
     def stop(self) -> None:
         """Cancel the transfers of snapshots, at the end of an epoch."""
         for task in self._tasks:
@@ -103,6 +107,8 @@ class CatchUp:
         self._period = choice.period or admission.period or self._period
         if len(world.peers) > 1:  # otherwise it may only be cut off from its senders
             self._end_download()
+        if len(choice.shares) > 1:  # the initial weights serve only a lone member's first partners
+            self._bases.drop_initial()
         if not choice.period or {*choice.workers} <= {*admission.promoted}:  # nobody has more than the agreed weights
             self._set_back = SetBack()
             self._held_until = 0

@@ -104,6 +104,10 @@ class Recovery:
         """`state`, completed with this member's bases and snapshot."""
         return self._catch_up.completed(state)
 
+    async def keep_initial(self, participant: Participant) -> None:
+        """As `CatchUp.keep_initial`."""
+        await self._catch_up.keep_initial(participant)
+
     def stop(self) -> None:
         """Cancel the background transfers, at the end of an epoch."""
         self._catch_up.stop()

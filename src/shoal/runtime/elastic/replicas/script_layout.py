@@ -33,6 +33,11 @@ class ScriptLayout(ReplicaLayout):
         self._followed_step: int | None = None
         """The steps that the others have done, while this member is on standby."""
 
+    async def prepare(self, *, measures: bool) -> None:
+        await super().prepare(measures=measures)
+        if not (self._history.done or self._script.step):
+            await self._recovery.keep_initial(self._participant(None))
+
     async def report(self, last: Parts | None, common: MemberReport[Any]) -> MemberReport[MemberState]:
         self._followed_step = None
         if len(self._world.peers) > 1 and not self._lineage.is_new:
