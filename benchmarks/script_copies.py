@@ -5,6 +5,9 @@
 The script has the shapes of LoRA of rank 16 on Qwen3-8B, 175 MB in float32, and takes its steps on the CPU. This
 program plays its worker: it sends the orders of streamed deltas, and of summed gradients, through the real files and
 socket. All that Shoal does in the script between an order and its answer is timed. A GPU's transfers are not included.
+
+Measured once, on one thread: 0.008 CPU seconds per step at a period of 16, as the mean of 128 steps including a first
+of 0.48. Summed gradients take 0.031.
 """
 
 from __future__ import annotations
