@@ -17,6 +17,7 @@ COVERED = {
     27: {"hang", "partition", "relaunch", "slow path"},
     6095: {"trial", "outer momentum"},  # a script that is 50 times as slow gets rows before its speed is known
     13092: {"slow path", "streamed deltas"},  # the models are averaged while a spare is 60 steps behind
+    14012: {"hang", "trial"},  # friends go ahead during the host's first step, before its speed is known
 }
 """Seed → what it is played for."""
 FURTHER = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(100) if seed not in COVERED]

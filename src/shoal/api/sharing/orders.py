@@ -97,9 +97,11 @@ class OrderFollower:
         `is_shared`, and takes the script's own batch otherwise."""
         order = self._own_order(step) if self._is_free else self._order
         if not self._is_free:
-            if order is None or order.step > step:
+            if order is None:
                 return None
-            self.is_shared = True
+            self.is_shared = self.is_shared or order.kind != "release"
+            if order.step > step:
+                return None
             self._load(order)
         self._began = (self._link.now(), self._batch if order is None else order.positions)
         return order

@@ -78,8 +78,8 @@ class Script:
         self._has_new_weights = True
         self._weights_step = 0
         """The steps that the worker's weights contain, if they are the last that the script has handed over."""
-        self._last_lease: tuple[float, int] | None = None
-        """The time and the positions of the last step that the script has taken for the run."""
+        self._last_lease: tuple[float, int] | None = (world.now(), job.batch.size) if self.answer.is_free else None
+        """The time and the positions of the last step that the script has taken for the run, or on its own."""
         self._trial_at = 0.0
 
     @property
