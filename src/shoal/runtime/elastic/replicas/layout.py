@@ -341,7 +341,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
             parts=parts,
             baseline=not transition.plan.lines or baseline_from > 0,
             baseline_from=baseline_from,
-            evaluates_from=transition.repaired_at + choice.overlap if transition.repaired_at else 0,
+            evaluates_from=transition.repaired_at,
             progress=choice.progress,
             unmeasured=choice.unmeasured(steps=self._job.run.steps, all_weights=trains_all_weights(self._job)),
             saves_last=finished or self._history.is_at_end,

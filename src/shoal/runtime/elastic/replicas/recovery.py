@@ -66,9 +66,9 @@ class Transition:
     def repaired_at(self) -> int:
         """The step at which agreed weights that were set back are about as recent as usual."""
         admission = self.assignment.admission
-        period = self.assignment.choice.period
+        choice = self.assignment.choice
         lag = self.step - admission.base_step if admission.promoted else max(each.lag for each in self.states.values())
-        return self.step + repair_steps(lag, period) if period and lag > 0 else 0
+        return self.step + repair_steps(lag, choice.period) + choice.overlap if choice.period and lag > 0 else 0
 
 
 class Recovery:
