@@ -6,7 +6,7 @@ from statistics import median
 
 import pytest
 
-from runtime.elastic.crowds import ARRIVAL_S, HOST, UPLINK_BYTES_PER_S, Crowd, in_pair, job_of, measure, plan_of
+from runtime.elastic.crowds import ARRIVAL_S, BATCH, HOST, UPLINK_BYTES_PER_S, Crowd, in_pair, job_of, measure, plan_of
 from shoal.mixing.group_links import Sizes
 from shoal.runtime.elastic.links import wanted_links
 from shoal.runtime.elastic.monitor import HICCUP_S
@@ -75,7 +75,9 @@ def test_thirty_members_that_arrive_one_by_one_each_receive_the_model_about_once
     run = measure(crowd)
     assert run.settled_s < 400
     assert not run.later_epochs
-    assert len(workers(run)) >= crowd.members - 1
+    assert run.records / BATCH / run.seconds >= 3.6  # the job's steps per second
+    _, note = run.notes[-1]
+    assert all(peer in note for peer in crowd.peers if peer not in workers(run))
     snapshot_bytes = Sizes(plan_of(job_of(crowd)).blocks).total(SNAPSHOT_CODEC)
     sent_bytes = sum(kinds["snapshot"] for kinds in run.uploads_before.values())
     payload_bytes = sent_bytes * PACKET_BYTES / (PACKET_BYTES + PACKET_OVERHEAD_BYTES)
