@@ -269,12 +269,22 @@ def _cheap_slow_paths(played: Played) -> Iterator[str]:
         return
     speeds = {member: speed for member, speed in schedule.speeds.items() if schedule.returns_at(member) is not None}
     paths = [path for path in schedule.of_kind(*SLOW) if {*path.members} <= speeds.keys()]
-    expected = sum(speeds.values()) - len(paths)
+    expected = _useful_speed(played, speeds) - len(paths)
     if (pace := _pace(played)) < LEAST_PACE * expected:
         yield f"pace: the group is as fast as {pace:.1f} members, instead of {expected:g}"
     for path in paths:
         if not any(_names(note, path) for note in _notes(played)) and not _is_harmless(played, path):
             yield f"path: no note names the slow path between {' and '.join(path.members)}"
+
+
+def _useful_speed(played: Played, speeds: dict[str, float]) -> float:
+    """The sum of `speeds`. A member at half the speed doubles every other's share, which costs loss. So if the fastest
+    alone have twice the job's batch, the group may leave out all the others."""
+    schedule = played.schedule
+    shares = [e.fields["shares"] for e in played.events_of("synchronisation") if e.at < schedule.ended_at][-1]
+    fastest = {member for member, speed in speeds.items() if speed == 1.0}
+    are_alone = all(member in fastest for member, share in shares.items() if share)
+    return len(fastest) if are_alone and len(fastest) >= 2 * schedule.batch else sum(speeds.values())
 
 
 def _is_harmless(played: Played, path: Event) -> bool:
