@@ -22,6 +22,7 @@ from runtime.elastic.schedules import ADAPTIVE, AWAY, GONE, Event, Schedule
 from runtime.scripts.groups import FAST_BYTES_PER_S, Group, Launch, Setting, simulate
 from runtime.scripts.stand_in import Counter, Pace
 from shoal.errors import ShoalError
+from shoal.runtime.scripts.script import OVERDUE_SHARE
 from shoal.runtime.scripts.script_trainer import PATIENCE_S, PATIENCE_STEPS
 from shoal.utils import toml
 
@@ -240,12 +241,22 @@ def _order(schedule: ScriptSchedule, group: Group) -> Iterator[str]:
             yield f"order: {launch.member} has taken the steps {steps}"
 
 
+def _hangs_as_only_worker(group: Group, member: str) -> bool:
+    """No other script can then overtake it, so only a deadline tells the hang from a long evaluation."""
+    hung_at = next((at for at, seconds in group.setting.paces[member].delays if seconds == math.inf), math.inf)
+    choices = [event for event in group.events if event.kind == "synchronisation" and event.peer == member]
+    earlier = [event.fields["shares"] for event in choices if event.at <= hung_at < math.inf]
+    return bool(earlier) and [*earlier[-1]] == [member]
+
+
 def _time(schedule: ScriptSchedule, group: Group) -> Iterator[str]:
     base = schedule.base
     patience_s = 2 * max(PATIENCE_S, PATIENCE_STEPS * base.step_s / STEPS_PER_STEP)
     waits_s = 0.0
-    for pace in schedule.paces.values():
+    for member, pace in schedule.paces.items():
         waits_s += pace.first_step_s + sum(seconds if seconds < math.inf else patience_s for _, seconds in pace.delays)
+        if _hangs_as_only_worker(group, member):
+            waits_s += (1 + OVERDUE_SHARE) * group.job.run.wait_deadline
     weights_s = 4 * SIZE / group.setting.uplink_bytes_per_s if base.arrival(base.anchor) else 0.0
     weak_s = 2 * base.host_step_s / STEPS_PER_STEP  # a script's speed is known after two steps
     bound_s = base.ready_at(base.anchor) + weights_s + weak_s + SLOWDOWN * schedule.alone_s + waits_s
