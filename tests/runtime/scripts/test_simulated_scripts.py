@@ -165,6 +165,15 @@ def test_a_weak_host_takes_over_from_its_only_worker_whose_script_hangs(tmp_path
     assert counted(group) == {160}
 
 
+def test_a_host_on_standby_loses_only_its_trials_when_the_only_worker_crashes(tmp_path: Path) -> None:
+    paces = {"a": Pace(row_s=1.0), "b": Pace(row_s=0.02)}
+    faults = [Arrive("b", 20.0), Crash("b", at=150.0)]
+    group = played(tmp_path, steps=800, paces=paces, faults=faults, overrides=[EXACT], uplink_bytes_per_s=2e4)
+    trials = [each for each in group.finishers["a"].script.taken if each.order is not None and each.order.is_trial]
+    assert 0 < len(trials) < 8 < 100 < len(group.taken("b"))
+    assert min(counted(group)) >= 800 - len(trials)
+
+
 def test_long_evaluations_of_unequal_lengths_cost_no_member_its_rows(tmp_path: Path) -> None:
     paces = {
         "a": replace(PACE, evaluates_every=40, evaluation_s=60.0),

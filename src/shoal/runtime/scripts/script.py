@@ -252,16 +252,21 @@ class Script:
 
     # ------------------------------------------------------------------------------------------ a script without rows
 
-    def time_again(self, done: int) -> None:
+    def time_again(self, done: int, *, is_on_standby: bool = False) -> None:
         """Order a trial if one is due, after `done` steps of the run. Otherwise a delay that has passed would keep this
-        member from ever getting rows again."""
+        member from ever getting rows again.
+
+        A script cannot go back, and the run may return to the old weights of a member on standby. Such a member's
+        script therefore passes over no step.
+        """
         now = self._world.now()
         is_ready = self.awaited is None and not (self.answer.is_free or self.has_stopped) and self.step < done
         if is_ready and self._last_lease is not None and now >= self._trial_at and done < self._job.run.steps:
             leased_at, positions = self._last_lease
             self._trial_at = now + min(max(now - leased_at, SHORTEST_TRIAL_PAUSE_S), LONGEST_TRIAL_PAUSE_S)
             self.is_outdated = True
-            self.order("trial", done - 1, spans=[(0, positions)], lr_factor=0.0)
+            step = self.step if is_on_standby else done - 1
+            self.order("trial", step, spans=[(0, positions)], lr_factor=0.0)
 
 
 def _copying(block: Block) -> Work:

@@ -61,7 +61,7 @@ class ScriptLayout(ReplicaLayout):
             self._monitor.judge_own_speed(self._followed_step or self._history.done)
         self._was_late = script.is_late
         if self._followed_step is not None:
-            script.time_again(self._followed_step)
+            script.time_again(self._followed_step, is_on_standby=True)
 
     async def follow(self, last: Parts | None, notice: LeaderNotice) -> None:
         if notice.report is not None and (fields := notice.report.step_fields) is not None:
