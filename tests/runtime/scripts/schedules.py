@@ -246,7 +246,7 @@ def _hangs_as_only_worker(group: Group, member: str) -> bool:
     hung_at = next((at for at, seconds in group.setting.paces[member].delays if seconds == math.inf), math.inf)
     choices = [event for event in group.events if event.kind == "synchronisation" and event.peer == member]
     earlier = [event.fields["shares"] for event in choices if event.at <= hung_at < math.inf]
-    return bool(earlier) and [*earlier[-1]] == [member]
+    return bool(earlier) and [peer for peer, share in earlier[-1].items() if share] == [member]
 
 
 def _time(schedule: ScriptSchedule, group: Group) -> Iterator[str]:
