@@ -301,11 +301,21 @@ def _is_harmless(played: Played, path: Event) -> bool:
 
 
 def _true_notes(played: Played) -> Iterator[str]:
-    """No other path is called slow."""
-    paths = played.schedule.of_kind(*SLOW)
+    """No other path is called slow, unless a partition has held up its measurement."""
+    paths = [*played.schedule.of_kind(*SLOW), *_stalled_measurements(played)]
     for note in sorted(_notes(played)):
         if note.startswith("the path between") and not any(_names(note, path) for path in paths):
             yield f"path: {note}"
+
+
+def _stalled_measurements(played: Played) -> Iterator[Event]:
+    """The paths across a partition whose measurements have ended with it."""
+    for partition in played.schedule.of_kind("partition"):
+        for link in played.events_of("link"):
+            ends = link.peer, link.fields["to"]
+            is_across = (ends[0] in partition.members) != (ends[1] in partition.members)
+            if is_across and partition.until <= link.at <= partition.until + DETECTION_S:
+                yield Event(partition.at, "slow path", ends)
 
 
 # --------------------------------------------------------------------------------------------------------- roles settle
