@@ -54,6 +54,7 @@ COVERED = {
     85: {"weak host", "staggered arrivals", "power-cut"},
     91070: {"latecomer", "call to a returning host"},  # the latecomer has gone before the host is called
     92265: {"strides", "cut"},  # an evaluation is due while the rounds that repair a set-back are in flight
+    95007: {"crash", "ctrl-c"},  # a member leaves after a failure has prevented one fragment's outer step
     235: {"relaunch", "latecomer", "hand-over"},
 }
 """Seed → what it is played for."""

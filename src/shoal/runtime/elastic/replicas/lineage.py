@@ -65,12 +65,13 @@ def completed(reports: Mapping[Peer, MemberState], addenda: Mapping[Peer, Member
 
 def _merged_steps(mixing: Mixing, drawn: Drawn, synchronised_turns: int) -> dict[Peer, int]:
     """Worker → its steps that this state contains, for `MemberState.merged`. An algorithm that only counts steps is
-    believed from its first exchange in this lineage on, since the failure before it may have prevented the last one."""
+    believed only once they include a step of this lineage, since the failure before it may have prevented the last
+    exchange, or one that was still in flight."""
     workers = sorted({peer for _, shares in drawn.shares for peer in shares})
     merged = {peer: mixing.merged(synchronised_turns, peer) for peer in workers}
     if not mixing.traits.weighs:  # otherwise it records whose work each round has counted
         first = drawn.turn(drawn.since)
-        merged = {peer: turns if turns > mixing.merged(first, peer) else 0 for peer, turns in merged.items()}
+        merged = {peer: turns if turns > first else 0 for peer, turns in merged.items()}
     return {peer: drawn.step(turns) for peer, turns in merged.items()}
 
 
