@@ -98,6 +98,15 @@ def test_a_slow_path_is_named_without_waiting_for_the_bursts_that_test_it() -> N
     assert named_at < strain.at + 30.0
 
 
+def test_a_transfer_over_a_path_that_is_not_known_to_be_slow_is_given_up(tmp_path: Path) -> None:
+    """All would wait ten minutes for it."""
+    played = play(draw(95030), tmp_path)
+    (stalled,) = played.events_of("link-stalled")
+    assert stalled.at < played.schedule.of_kind("relaunch")[0].at + 60.0
+    assert any(note.startswith("the path between a and b") for note in played.last_launch("a").notes)
+    assert checks.problems(played) == []
+
+
 def test_a_spare_finds_a_slow_path_to_it_before_the_workers_wait(tmp_path: Path) -> None:
     """They would let it fall 64 steps behind."""
     end = Event(80.0, "shoal end", (HOST,))

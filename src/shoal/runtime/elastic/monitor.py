@@ -29,6 +29,7 @@ from shoal.runtime.elastic.links import SMALL_GROUP, slow_paths
 from shoal.runtime.elastic.reports import Reports
 from shoal.runtime.elastic.speed import SUDDEN, SpeedMeter
 from shoal.runtime.elastic.stalls import LONGEST_STALL_S, STALL_S, StallLimits, StallWatch
+from shoal.runtime.elastic.transfer_watch import TransferWatch
 
 PATIENCE = 50
 """An epoch lasts this many times as long as agreeing on it or measuring its links takes, unless something is sudden."""
@@ -86,6 +87,7 @@ class Monitor:
         self.speed = SpeedMeter()
         self._tests = LinkTests(world, links)
         self._stalls = StallWatch(world, links, self._tests)
+        self.transfers = TransferWatch(world, self._tests, self._stalls)
         self._task: Task[None] | None = None
         """The background task that waits for a link to recover, or tests whether links have become faster."""
         self._decision: Decision[Any] | None = None

@@ -166,10 +166,14 @@ class Recovery:
         if compact:
             self._lineage.record_rounding(transition.step)
         transfer = ReplicaTransfer(world, participant, transition.states, self._folder, compact=compact)
+        monitor = self._member.monitor
+        can_measure = monitor.links.measures and not self._world.members.bypassed
+        has_choice = self._adaptive and transition.assignment.steps > 0
         self._receivers = await transfer.run(
             transition.plan.transfers,
             keep_training=keep_training and not self._adaptive,
             on_progress=self.progress("the model"),
+            watch=monitor.transfers if can_measure and has_choice else None,
         )
         self._pending.add(self._receivers)
 

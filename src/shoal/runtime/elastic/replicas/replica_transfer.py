@@ -8,6 +8,7 @@ snapshot; otherwise it sends from its buckets.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -25,6 +26,7 @@ from shoal.mixing import Traits, mixing_of, traits_of
 from shoal.mixing.federated import Federated
 from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.member_state import NEW, BucketMove, MemberState
+from shoal.runtime.elastic.transfer_watch import TransferWatch
 from shoal.runtime.step.state_transfer import TransferProgress, transfer
 
 STATE = "state"
@@ -66,9 +68,17 @@ class ReplicaTransfer:
         self._received: list[tuple[BucketMove, Packed]] = []
 
     async def run(
-        self, moves: Sequence[BucketMove], *, keep_training: bool, on_progress: Callable[[TransferProgress], None]
+        self,
+        moves: Sequence[BucketMove],
+        *,
+        keep_training: bool,
+        on_progress: Callable[[TransferProgress], None],
+        watch: TransferWatch | None = None,
     ) -> dict[Peer, Task[None]]:
         """Return once this member has its state. Unless it may `keep_training`, wait until all others have theirs.
+
+        Args:
+            watch: may give up the transfer to this member.
 
         Returns:
             Other receiver → a task that ends when it has everything.
@@ -101,7 +111,14 @@ class ReplicaTransfer:
             for receiver in sorted({move.to for move in moves} - {world.me})
         }
         incoming = [move for move in moves if move.to == world.me]
-        await carry_out(incoming)
+        with nullcontext() if watch is None else watch.receiving(moves) as record:
+
+            def follow(progress: TransferProgress) -> None:
+                on_progress(progress)
+                if record is not None:
+                    record(progress.nbytes)
+
+            await carry_out(incoming, on_progress=follow)
         if not keep_training or (outgoing and snapshot is None):
             for task in tasks.values():
                 await task
