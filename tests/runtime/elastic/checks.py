@@ -121,6 +121,7 @@ def _last_strides(played: Played) -> list[Event]:
     """The events of the local steps that cover the last step and some before it."""
     steps = played.schedule.steps
     finishers = {launch.member for launch in played.launches if steps in (f["step"] for f in launch.fields("step"))}
+    finishers |= {event.peer for event in played.events_of("broken-off") if event.fields["step"] == steps}
     latest = {event.peer: event for event in played.events_of("step") if event.peer in finishers}
     return [event for event in latest.values() if event.fields["step"] >= steps - MOST_STRIDE]
 
