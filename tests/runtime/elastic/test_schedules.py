@@ -55,6 +55,7 @@ COVERED = {
     91070: {"latecomer", "call to a returning host"},  # the latecomer has gone before the host is called
     92265: {"strides", "cut"},  # an evaluation is due while the rounds that repair a set-back are in flight
     95007: {"crash", "ctrl-c"},  # a member leaves after a failure has prevented one fragment's outer step
+    96248: {"ended by the host", "slow links"},  # the decision to end reaches the members at different times
     235: {"relaunch", "latecomer", "hand-over"},
 }
 """Seed → what it is played for."""

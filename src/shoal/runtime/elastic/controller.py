@@ -128,7 +128,11 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         if world.me in decision.leaving:
             self._departure.dismiss()
         if decision.ended_by:
-            await self._end_for_all(last, reports, decision, decider)
+            if layout.is_sharded:  # a pool saves its shards together, whereas a replica is saved as its member leaves
+                await layout.move(last, reports, decision, decider)
+            else:
+                await meeting.confirm_ending(decision.ended_by)
+            self._ending.end_for_all(decision.ended_by, reports, decision.step)
             return Idle(is_over=True)
         self._paths.note_slow_paths(reports, decision.step)
         monitor.decided(decision, reports)
@@ -152,15 +156,6 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         if note:
             self._member.note(note, decision.step)
         return None
-
-    async def _end_for_all(
-        self, last: Parts | None, reports: Reports[HeldT], decision: Decision[OrderT], decider: Peer
-    ) -> None:
-        """Stop, because the host has ended the run. The members of a pool save their shards together here, whereas a
-        replica is saved as its member leaves."""
-        if self._layout.is_sharded:
-            await self._layout.move(last, reports, decision, decider)
-        self._ending.end_for_all(decision.ended_by, reports, decision.step)
 
     def _stop_supply(self) -> None:
         """Stop the transfers of data shards, which would disturb a meeting's measurement of the links."""

@@ -9,13 +9,14 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Generic
 
 from shoal.core.decisions import all_gather, as_object, pack_object, unpack_object, validated, with_retries
-from shoal.core.world import Peer, Tag, Work, World
-from shoal.errors import BadMessage
+from shoal.core.world import Payload, Peer, Tag, Work, World
+from shoal.errors import BadMessage, PeerError
 from shoal.runtime.elastic.decision import Decision, OrderT, decide
 from shoal.runtime.elastic.layout import ElasticLayout, MemberContext
 from shoal.runtime.elastic.reports import HeldT, MemberReport, Reports, problem_with
@@ -24,6 +25,7 @@ from shoal.runtime.step.setup import Parts
 
 REPORT = "report"
 DECISION = "decision"
+ENDING = "ending"
 ROLES = "roles"
 """The kind of the event that records a decision."""
 
@@ -85,6 +87,28 @@ class EpochMeeting(Generic[HeldT, OrderT]):
             if peer != world.me:
                 await world.send(peer, tag, body)
         return decision
+
+    async def confirm_ending(self, host: Peer) -> None:
+        """Stay until `host` knows that all have the decision to end the run. A member that left earlier would end the
+        epoch for those that still lack it, and they would train on.
+
+        Raises:
+            PeerError: on the host, if a member may lack the decision.
+        """
+        world = self._world
+        tag = Tag(ENDING, self._members.since, (self._members.epoch,))
+        receive = partial(world.recv, tag, within=self._layout.meeting_deadline_s)
+        others = [peer for peer in world.peers if peer != host]
+        if world.me != host:
+            with suppress(PeerError):
+                await world.send(host, tag, Payload((), 0))
+                await receive(source=host)
+            return
+        for peer in others:
+            await receive(source=peer)
+        with suppress(PeerError):
+            for peer in others:
+                await world.send(peer, tag, Payload((), 0))
 
     async def _decide(self, reports: Reports[HeldT], previous: Decision[OrderT] | None) -> Decision[OrderT]:
         rules = self._layout.rules
