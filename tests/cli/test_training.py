@@ -33,7 +33,7 @@ step 4/6  loss #  # labelled tokens/s  sent # kB  received # kB  # left
 step 6/6  loss #  # labelled tokens/s  sent # kB  received # kB
 step 6/6  checkpoint runs/tiny-virtual/1/checkpoints/step-00000006
 step 6/6  held-out loss #  (unigram #, bigram #)
-done        6 of 6 steps in # of virtual time, 2 workers
+done        6 of 6 steps in # of simulated time, 2 workers
 data        kept 1 file; none truncated or dropped
 loss        held-out #, training # nats per token
             not yet below the corpus's baselines: unigram #, bigram #

@@ -61,7 +61,7 @@ def test_what_learns_nearly_as_much_is_named_where_it_is_faster(tmp_path: Path) 
     both = "all-reduce", "far-all-reduce"
     found = predicted(tmp_path, parameters=20_000_000, mixings=both, blocks=4)
     lines = forecast_lines(found, made.job(tmp_path), "time", workers=2)
-    assert any(line.startswith("with nearly the same loss after as many steps: far-all-reduce, by") for line in lines)
+    assert any(line.startswith("with nearly the same loss after as many steps: far-all-reduce, ") for line in lines)
     found = predicted(tmp_path, parameters=20, mixings=both, blocks=4)
     alone = forecast_lines(found, made.job(tmp_path), "time", workers=2)
     assert not any("nearly the same" in line for line in alone)
