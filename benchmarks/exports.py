@@ -34,7 +34,7 @@ from shoal.models.miniature import NoMiniature, describe
 
 sys.path.append(str(Path(__file__).parents[1] / "tests"))
 
-from architectures import exports, sweep
+from architectures import exports, sweep  # pyright: ignore[reportMissingImports]
 
 LARGER_RATE = 0.3
 LIMIT_S = 60.0

@@ -40,7 +40,7 @@ WARM_UP_SHARE = 0.05
 HALVINGS = 3
 GPT = Row(mixing="", workers=1, steps=STEPS).having("model.args={layers=2, width=64, heads=4}", "data.sequence=32")
 CUTS = ("blocks.0", "blocks.1", "norm")
-GRADIENT_CODECS = dict.fromkeys(("rotated/6", "standardised/6", "standardised/4"), "rotated/4")
+GRADIENT_CODECS: dict[str, str] = dict.fromkeys(("rotated/6", "standardised/6", "standardised/4"), "rotated/4")
 """The codec of activations → the one that Shoal pairs with it, if that is another."""
 
 
