@@ -105,7 +105,13 @@ class Member:
     @property
     def has_model(self) -> bool:
         """It has the trained model on its disk, or in the memory of its latest command."""
-        return self.has_checkpoint or (bool(self.commands) and bool(self.command.steps))
+        return self.has_checkpoint or (bool(self.commands) and bool(self.command.steps) and not self._awaits_model)
+
+    @property
+    def _awaits_model(self) -> bool:
+        """While a joiner receives the model, its screen shows the steps of the others."""
+        note = self.command.last("(synchronisation: .*|training goes on .*)") or ""
+        return f"{self.name.lower()}-" in note.partition("the model is sent to")[2]
 
     @property
     def run(self) -> str:
