@@ -33,8 +33,15 @@ def test_a_wait_for_another_stage_is_shown_only_in_an_unusually_long_step():
     progress = Progress(clock=lambda: now, started=0.0, steps=12, cause="waiting for b, which is computing")
     progress(Report(kind="activity", fields={"phase": "training", "step": 0}))
     now = 16.0
-    progress(Report(kind="activity", fields={"phase": "training", "step": 1}))
+    progress(Report(kind="activity", fields={"phase": "training", "step": 1, "began_at": 16.0}))
     now = 35.0
     assert progress.activity == "training: step 2 of 12"
     now = 50.0
     assert progress.activity == progress.cause
+
+
+def test_the_first_step_has_its_own_time_although_its_reports_are_read_at_once():
+    progress = Progress(clock=lambda: 0.0, started=0.0, steps=12)
+    progress(Report(kind="activity", fields={"phase": "training", "step": 0, "began_at": 100.0}))
+    progress(Report(kind="activity", fields={"phase": "training", "step": 1, "began_at": 102.5}))
+    assert progress.first_step_s == 2.5

@@ -211,9 +211,9 @@ class Progress:
         self._doing_since = self.clock()
         if self._first_step_began is None:
             if activity.phase == "training":
-                self._first_step_began = activity.step, self.clock()
+                self._first_step_began = activity.step, activity.began_at
         elif self.first_step_s is None and activity.step > self._first_step_began[0]:
-            self.first_step_s = self.clock() - self._first_step_began[1]
+            self.first_step_s = activity.began_at - self._first_step_began[1]
 
     @property
     def sample_name(self) -> str:

@@ -103,12 +103,16 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class Activity:
-    """What a worker begins after `step` steps: of an evaluation, the batch with this `number` among its own `count`."""
+    """What a worker begins after `step` steps: of an evaluation, the batch with this `number` among its own `count`.
+
+    `began_at` is on the worker's clock, since a busy launcher reads several reports at once.
+    """
 
     phase: Literal["training", "evaluating", "saving", "sampling"]
     step: int
     number: int = 0
     count: int = 0
+    began_at: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,7 +7,7 @@ import math
 import shutil
 import time
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import torch
@@ -90,7 +90,7 @@ class ActivityReports:
         if is_due or activity.phase != self._phase or self._steps <= 2:
             self._phase = activity.phase
             self._reported_at = time.monotonic()
-            self._on_report(Report(kind="activity", fields=asdict(activity)))
+            self._on_report(Report(kind="activity", fields=asdict(replace(activity, began_at=self._reported_at))))
 
 
 class DiskWatch:
