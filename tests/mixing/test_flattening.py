@@ -2,6 +2,7 @@
 
 import random
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
@@ -23,14 +24,15 @@ from shoal.mixing._flattening import (
     longest_side,
     tiles_of,
 )
+from shoal.optim.muon import Muon
 
 CPU = torch.device("cpu")
 
 
-def buckets_of(model):
+def buckets_of(model, optimizer=torch.optim.SGD):
     names = [name for name, _ in model.named_parameters()]
     specs = plan_blocks(model, names, bucket_bytes=2048, decay_of=lambda *_: True)
-    return make_blocks(model, specs, Owners(0, ("a",)), lambda flat, _: torch.optim.SGD([flat]))
+    return make_blocks(model, specs, Owners(0, ("a",)), lambda flat, _: optimizer([flat]))
 
 
 def language_model():
@@ -77,6 +79,18 @@ def test_only_the_weights_of_linear_layers_change(is_tied):
         torch.testing.assert_close(p.detach(), flattened(before[name][None])[0] if is_linear else before[name])
 
 
+def test_muons_matrices_get_a_longer_step_than_the_head_that_adamw_trains():
+    model = language_model()
+    blocks = buckets_of(model, partial(Muon, lr=0.1, weight_decay=0.0, momentum=0.9, betas=(0.9, 0.99), eps=1e-8))
+    before = {name: float(p.detach().norm()) for name, p in model.named_parameters()}
+    values = torch.cat([block.x.detach() for block in blocks])
+    Tiles(whole(blocks), LONGEST_SIDE).flatten(values, CPU)
+    for block, part in zip(blocks, whole(blocks).split(values), strict=True):
+        block.x.detach().copy_(part)
+    gains = [float(model[k].weight.detach().norm()) / before[f"{k}.weight"] for k in range(7)]
+    assert gains == pytest.approx([1.0, 2.6, 1.0, 2.6, 2.6, 2.6, 2.0])
+
+
 def test_the_tiles_of_any_chunk_are_its_whole_rows_of_matrices():
     blocks = buckets_of(language_model())
     matrices = []
@@ -93,9 +107,9 @@ def test_the_tiles_of_any_chunk_are_its_whole_rows_of_matrices():
             inside = [(begin, columns) for begin in begins if start <= begin <= stop - columns]
             expected += inside if len(inside) > 1 else []
         tiles = [*tiles_of(FlatRange(blocks, start, stop, torch.float32), 8)]
-        found = [(start + first + row * columns, columns) for first, rows, columns in tiles for row in range(rows)]
+        found = [(start + first + row * columns, columns) for first, rows, columns, _ in tiles for row in range(rows)]
         assert found == expected
-        assert all(min(rows, columns) <= 8 for _, rows, columns in tiles)
+        assert all(min(rows, columns) <= 8 for _, rows, columns, _ in tiles)
 
 
 def test_the_modelled_flops_are_those_of_whole_matrices():

@@ -14,6 +14,7 @@ from shoal.mixing.group_rule import (
     is_adaptive_optimizer,
     lr_factor,
     outer_momentum,
+    vector_lr_factor,
 )
 
 SIZES = (3, 4, 8, 16, 32, 64)
@@ -75,8 +76,16 @@ def test_a_member_keeps_one_machines_weight_decay_and_the_samples_in_its_second_
     outer_rate = lr_factor(1, 8, momentum) / (1 - momentum)
     assert inner["weight_decay"] * outer_rate == pytest.approx(0.1)
     assert inner["embedding_factor"] * outer_rate == pytest.approx(14.0)
+    assert vector_lr_factor(muon, parts=8) * outer_rate == pytest.approx(1.0)
     assert inner["betas"][1] ** 8 == pytest.approx(0.96)
     usual = inner_options(muon | {"betas": (0.9, 0.999), "embedding_factor": 1.0}, momentum, parts=8)
     assert usual["betas"][1] == 0.999
     assert usual["embedding_factor"] == 1.0
     assert inner_options(muon, 0.0) == muon
+
+
+def test_only_beside_muon_does_adamw_lose_its_momentum_and_the_gain_of_its_vectors():
+    adamw = {"betas": (0.9, 0.99)}
+    assert inner_options(adamw | {"momentum": 0.95}, 0.7, parts=8)["betas"][0] == 0.0
+    assert inner_options(adamw, 0.7, parts=8)["betas"][0] == 0.5
+    assert vector_lr_factor(adamw, parts=8) == 1.0

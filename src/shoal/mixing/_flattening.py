@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -25,6 +26,9 @@ from shoal.utils.torch_private import copy_each, zero_each
 
 GAIN = 2.0
 """The singular values become this multiple of their root mean square. The signs of an update keep 2 / π of that."""
+MUON_GAIN = 2.6
+"""The same for the matrices that Muon trains. Their deltas are flatter already, so the same norm would lengthen their
+weak directions less. In trials with 8 and 16 members, 3.0 was too much for the built-in GPT."""
 LEAST_SIDE = 16
 LONGEST_SIDE = 1024
 """The range of the limit on a tile's shorter side, to which the FLOPs per element are proportional."""
@@ -33,28 +37,37 @@ FLOPS_SHARE = 0.05
 TINY = 1e-30
 
 
+class Tile(NamedTuple):
+    """`start` is its first element in the chunk."""
+
+    start: int
+    rows: int
+    columns: int
+    gain: float
+
+
 class Tiles:
     """The tiles of a chunk, whose shorter sides are at most `side`. The methods change its values in place."""
 
     def __init__(self, chunk: FlatRange, side: int) -> None:
-        self._starts: dict[tuple[int, int], list[int]] = defaultdict(list)
-        """Rows and columns → the first element of each tile with that shape."""
-        for start, rows, columns in tiles_of(chunk, side):
-            self._starts[rows, columns].append(start)
+        self._starts: dict[tuple[int, int, float], list[int]] = defaultdict(list)
+        """Rows, columns and gain → the first element of each such tile."""
+        for start, rows, columns, gain in tiles_of(chunk, side):
+            self._starts[rows, columns, gain].append(start)
 
     def flatten(self, values: Tensor, device: torch.device) -> None:
         """Tiles of one shape are computed together, on `device`."""
-        for alike in self._views(values):
-            flat = flattened(torch.stack(alike).to(device))
+        for alike, gain in self._views(values):
+            flat = flattened(torch.stack(alike).to(device), gain)
             copy_each(alike, [*flat.contiguous().to(values.device)])
 
     def clear(self, values: Tensor) -> None:
-        for alike in self._views(values):
+        for alike, _ in self._views(values):
             zero_each(alike)
 
-    def _views(self, values: Tensor) -> Iterator[list[Tensor]]:
-        for (rows, columns), starts in self._starts.items():
-            yield [values[start : start + rows * columns].view(rows, columns) for start in starts]
+    def _views(self, values: Tensor) -> Iterator[tuple[list[Tensor], float]]:
+        for (rows, columns, gain), starts in self._starts.items():
+            yield [values[start : start + rows * columns].view(rows, columns) for start in starts], gain
 
 
 def longest_side(pass_flops: float) -> int:
@@ -63,32 +76,33 @@ def longest_side(pass_flops: float) -> int:
     return int(min(max(affordable, LEAST_SIDE), LONGEST_SIDE))
 
 
-def tiles_of(chunk: FlatRange, side: int) -> Iterator[tuple[int, int, int]]:
-    """The first element, the rows and the columns of each tile of `chunk`."""
+def tiles_of(chunk: FlatRange, side: int) -> Iterator[Tile]:
     offset = 0
     for block, cut in chunk.cuts.items():
+        orthogonalised = block.stepper.orthogonalised if block.stepper else ()
         for start, rows, columns in block.matrices:
             first = max(0, -((start - cut.start) // columns))
             count = min(rows, (cut.stop - start) // columns) - first
             if count < 2:
                 continue
+            gain = MUON_GAIN if start in orthogonalised else GAIN
             parts = -(-count // side) if columns > side else 1
             for begin, end in pairwise(first + count * k // parts for k in range(parts + 1)):
-                yield offset + start - cut.start + begin * columns, end - begin, columns
+                yield Tile(offset + start - cut.start + begin * columns, end - begin, columns, gain)
         offset += cut.stop - cut.start
 
 
-def flattened(tiles: Tensor) -> Tensor:
-    """`tiles` [count, rows, columns] with `GAIN` times their norms and about equal singular values."""
+def flattened(tiles: Tensor, gain: float = GAIN) -> Tensor:
+    """`tiles` [count, rows, columns] with `gain` times their norms and about equal singular values."""
     if tiles.shape[1] > tiles.shape[2]:
-        return flattened(tiles.mT).mT
+        return flattened(tiles.mT, gain).mT
     a, b, c = ITERATION  # as in `muon.orthogonal`, which takes one matrix and needs bfloat16
     norms = _norms(tiles)
     x = tiles / norms
     for _ in range(ITERATIONS):
         gram = x @ x.mT
         x = torch.baddbmm(x, torch.baddbmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)
-    return x * (GAIN * norms / _norms(x))
+    return x * (gain * norms / _norms(x))
 
 
 def flops_per_element(specs: Iterable[BlockSpec], side: int = LONGEST_SIDE) -> float:

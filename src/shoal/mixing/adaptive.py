@@ -29,8 +29,8 @@ Nesterov `momentum` μ, and the owner keeps what its signs miss:
     d = flatten(m);  v <- μ v + d;  u = sign(d + μ v + what was missed)
 
 Under momentum, `flatten` gives the owner's rows of each linear layer equal singular values, twice their root mean
-square, and what the signs miss of those rows is dropped. Members then train at a + μ v, where the agreed weights will
-be when their deltas arrive, and measure those from there. They estimate v from the updates.
+square (2.6 times under Muon). What the signs miss of those rows is dropped. Members then train at a + μ v, where the
+agreed weights will be when their deltas arrive, and measure those from there. They estimate v from the updates.
 ``optimizer.outer_step = "plain"`` turns all of that off.
 
 What a member's signs miss stays in x_i - a, and is sent later. A member without samples only applies the updates. Each

@@ -14,7 +14,7 @@ momentum m supplies a factor 1 / (1 - m), its *memory* in rounds, and the inner 
 Momentum begins at zero, so a run of a few rounds attains only about 0.87 of its memory on average.
 
 Under outer momentum the inner optimizer forgets sooner, since the delays of two averages add up. With the
-flattened outer step, `inner_options` also suits the rest of it to a member's part of the batch.
+flattened outer step, `inner_options` and `vector_lr_factor` also suit the rest of it to a member's part of the batch.
 """
 
 from __future__ import annotations
@@ -93,20 +93,35 @@ def lr_factor(share: int, batch: int, momentum: float = 0.0, rounds: float = inf
     return min(LARGEST_LR_FACTOR, gain(batch / max(1, share)) / attained_memory(momentum, rounds))
 
 
+def vector_lr_factor(options: Mapping[str, Any], parts: float) -> float:
+    """The further factor for the rate of norms and biases, for a member with one of so many `parts` of the batch.
+
+    Beside Muon's matrices, they overshoot with the `gain`.
+    """
+    return 1 / gain(parts) if _is_muon(options) else 1.0
+
+
 def inner_options(options: Mapping[str, Any], momentum: float, parts: float = 1) -> dict[str, Any]:
     """Those of an adaptive optimizer's `options` that depend on the group, with their values for a member that has one
     of so many `parts` of the batch, under this outer `momentum`.
 
     The second moment averages as many samples as on one machine. Weight decay has no noise, so the `gain` that makes
     up for noise must not lengthen it. An embedding's raised rate loses that gain too, or the members would drift apart.
+    What Muon leaves to AdamW gets only the outer momentum.
     """
     first, second = options["betas"]
+    if _is_muon(options) and parts > 1:
+        first = 0.0
     second = max(second, min(second ** (1 / parts), HIGHEST_SECOND_BETA))
     changed: dict[str, Any] = {"betas": (min(first, INNER_BETA) if momentum else first, second)}
-    if "momentum" in options:
+    if _is_muon(options):
         changed["momentum"] = min(options["momentum"], INNER_MUON_MOMENTUM) if momentum else options["momentum"]
     if "weight_decay" in options:
         changed["weight_decay"] = options["weight_decay"] / gain(parts)
     if (factor := options.get("embedding_factor")) is not None:
         changed["embedding_factor"] = max(min(factor, 1.0), factor / gain(parts))
     return changed
+
+
+def _is_muon(options: Mapping[str, Any]) -> bool:
+    return "momentum" in options

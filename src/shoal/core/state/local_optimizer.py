@@ -64,6 +64,13 @@ class LocalOptimizer:
             )
         self._lay_out()
 
+    @property
+    def orthogonalised(self) -> set[int]:
+        """The first elements of the matrices that the optimizer steps as a whole."""
+        if not hasattr(self._optimizer, "lay_out"):
+            return set()
+        return {start for start, shape in zip(self._layout.starts, self._matrices, strict=True) if shape}
+
     def _lay_out(self) -> None:
         """Give the positions of the matrices to an optimizer that has a ``lay_out``."""
         self._assign_roles()

@@ -19,7 +19,13 @@ from shoal.data import Drawn, Leases, samples_at
 from shoal.data.leases import Span, joined
 from shoal.mixing import Mixing, Traits, adaptive, mixing_of
 from shoal.mixing.capabilities import EarlyHead
-from shoal.mixing.group_rule import DECOUPLED_OPTIMIZERS, inner_options, is_adaptive_optimizer, lr_factor
+from shoal.mixing.group_rule import (
+    DECOUPLED_OPTIMIZERS,
+    inner_options,
+    is_adaptive_optimizer,
+    lr_factor,
+    vector_lr_factor,
+)
 from shoal.optim import LearningRate
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.division import divide
@@ -107,6 +113,7 @@ class Trainer:
         self._tied_block = next((b for b in blocks if b.spec.head and mixing_of(mixing, b).traits.early_head), None)
         """The bucket whose dense gradient the adaptive mixing sums early."""
         self._rate = rate
+        self._lr_factors: dict[Block, float] = {}
         self._updates: dict[Any, Task[None]] = {}
         self._computed_samples = 0.0
         self._computing_s = 0.0
@@ -212,7 +219,8 @@ class Trainer:
         for stage in self.pipeline.stages.values():
             stage.watch.begin()
         for block in self._blocks.values():
-            block.lr = self._rate(t) * lr_multiplier(mixing_of(self.mixing, block))
+            rate = self._rate(t) * self._lr_factors.get(block, 1.0)
+            block.lr = rate * lr_multiplier(mixing_of(self.mixing, block))
 
     def _suit_optimizers(self) -> None:
         """Suit the optimizers to this epoch's group. They may come from an epoch with another."""
@@ -228,6 +236,8 @@ class Trainer:
             momentum = adaptive.momentum_of(mixing_of(self.mixing, block))
             is_flattened = momentum and job.optimizer.outer_step == "flattened"
             block.group().update(inner_options(given, momentum, parts if is_flattened else 1))
+            if is_flattened and not block.spec.decay:
+                self._lr_factors[block] = vector_lr_factor(given, parts)
 
     def _micro_batches(self, t: int) -> list[Sequence[int]]:
         """The micro-batches of step `t`. Empty ones belong to other devices, in plans whose replicas share devices."""
