@@ -105,6 +105,10 @@ class Method(ABC):
         """About what a worker's uplink may hold for the others, before a message to one of the `machines`."""
         return 0.0
 
+    def flows(self, machines: int) -> int:
+        """The most transfers that share a worker's uplink throughout a step, in a group of so many `machines`."""
+        return 1
+
     def spare_window(self, sizes: Sizes, workers: int) -> int:
         """The steps by which a spare may lag before it is waited for."""
         return window_of(self.received_bytes(sizes, workers))
@@ -265,6 +269,10 @@ class Deltas(Method):
     def queued_bytes(self, sizes: Sizes, machines: int) -> float:
         pieces = 2 if self._is_chunked(machines) else max(0, machines - 2)
         return OVERLAP * pieces * sizes.total(SIGNS.name) / self.period
+
+    def flows(self, machines: int) -> int:
+        """In two hops, each other machine may be sent a delta and an update at once."""
+        return self.hops * (machines - 1) if machines >= SMALLEST_GROUP else 1
 
     def state_bytes(self, sizes: Sizes) -> float:
         """It catches up beforehand."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import pairwise, product
 from typing import Any
 
 import pytest
@@ -12,10 +12,12 @@ import pytest
 from runtime.worker.test_adaptive import RUN, train
 from runtime.worker.test_slow_uplinks import STEP_S, WIDER, A, B, cards
 from runtime.worlds.clusters import flat
-from shoal.core.world import World
+from shoal.core.world import Payload, Tag, World
 from shoal.job import Job
+from shoal.mixing.prices import Deltas
 from shoal.runtime.elastic.forecast import EpochForecast
 from shoal.runtime.elastic.known_links import KnownLinks
+from shoal.runtime.elastic.link_tests import LinkTests
 from shoal.runtime.elastic.monitor import MAX_BACKOFF, Monitor
 from shoal.simulation.virtual.faults import Strain
 from shoal.simulation.virtual.simulation import Simulation
@@ -33,6 +35,32 @@ def test_a_host_whose_uplink_stalls_is_bypassed_by_its_friends(make_job: Callabl
     assert "period" in first["mixing"]
     assert (bypass["standby"], list(bypass["shares"])) == ((A,), list(cluster.peers[1:]))
     assert max(event.at for event in events if event.kind == "step") < 60 * STEP_S / 2
+
+
+@pytest.mark.parametrize("slow_peer", [None, "p0005"])
+def test_a_path_is_not_slow_because_deltas_and_updates_fill_its_uplink(slow_peer: str | None) -> None:
+    uplink = 1e4
+    cluster = flat(8, latency=0.001, up=uplink)
+    others = cluster.peers[1:]
+    found: list[str | None] = []
+
+    async def program(world: World) -> None:
+        links = KnownLinks(world, [world.me], measures=True)
+        with links.pings.answering():
+            if world.me != A:
+                await world.sleep(100.0)
+                return
+            tests = LinkTests(world, links)
+            tests.near = dict.fromkeys(others, (0.001, uplink))
+            for peer, kind in product(others, ("deltas", "updates")):
+                world.spawn(world.send(peer, Tag(kind), Payload((), 50_000)), kind)
+            flows = Deltas(period=4).flows(len(cluster.peers))
+            found.append(await tests.first_slow(others, within=5.0, flows=flows, is_inbound=False))
+            await world.sleep(100.0 - world.now())
+
+    faults = [Strain(links=frozenset({(A, slow_peer)}), at=0.0, seconds=30.0, bandwidth=uplink / 15)]
+    Simulation(cluster, numeric=False, faults=faults if slow_peer else []).run(program)
+    assert found == [slow_peer]
 
 
 @dataclass(frozen=True, kw_only=True)
