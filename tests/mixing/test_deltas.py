@@ -1,6 +1,7 @@
 """`adaptive` with a period, against its update rule on plain arrays."""
 
 from dataclasses import replace
+from itertools import pairwise
 
 import numpy as np
 import pytest
@@ -11,7 +12,7 @@ from mixing.harness import Problem, Setting, lied_to, train
 from shoal.core.world import Payload
 from shoal.errors import BadMessage, Late
 from shoal.mixing import adaptive
-from shoal.mixing._delta_owners import chunks_of, piece_of
+from shoal.mixing._delta_owners import bundle_of, chunks_of, piece_of
 from shoal.mixing._flattening import flattened
 from shoal.mixing.group_rule import lr_factor
 from shoal.simulation.virtual.faults import Leave
@@ -46,6 +47,8 @@ def with_samples(samples, machines, flattens=False):
 
 
 def signs_of(values):
+    if not values.size:
+        return values
     blocks = np.split(values, range(BLOCK, values.shape[-1], BLOCK), axis=-1)
     return np.concatenate([np.where(each >= 0, 1, -1) * np.abs(each).mean(-1, keepdims=True) for each in blocks], -1)
 
@@ -66,12 +69,17 @@ def expected_parameters(problem, samples, machines, options, steps, flattens=Fal
     weights = np.array(samples) / sum(samples)
     has_owners = options.hops == 2 and (len(set(machines)) > 2 or options.momentum)
     edges = [BLOCK * (-(-NUMEL // BLOCK) * k // options.period) for k in range(options.period + 1)]
+    cuts = [slice(*each) for each in pairwise(edges)]
+    if has_owners:  # the chunks are tiny, so every second round carries two pieces
+        for k in range(1, options.period, 2):
+            cuts[k - 1 : k + 1] = slice(0, 0), slice(edges[k - 1], edges[k + 1])
+    longest_delay = 3 if flattens else 4
     in_flight = []
     history = []
     for t in range(steps):
         for i in range(problem.n):
             x[i, USED] -= 0.1 * problem.gradient(t, i, x[i, USED])
-        if len(in_flight) == (min(4, max(2, options.period)) if has_owners else 2):
+        if len(in_flight) == (min(longest_delay, max(2, options.period)) if has_owners else 2):
             cut, sent = in_flight.pop(0)
             update = weights @ sent[:, cut]
             if has_owners:
@@ -81,13 +89,13 @@ def expected_parameters(problem, samples, machines, options, steps, flattens=Fal
                 velocity[cut] = options.momentum * velocity[cut] + update
                 wanted = update + options.momentum * velocity[cut] + residual[cut]
                 update = signs_of(wanted)
-                residual[cut] = wanted - update
-                residual[cut][tile] = 0.0
+                residual[cut] = (0.8 if flattens else 1.0) * (wanted - update)
+                residual[cut][tile] *= 0.5
             agreed[cut] += update
             x[:, cut] += update - sent[:, cut] - lead * estimate[cut]
             estimate[cut] = (update + options.momentum * estimate[cut]) / (1 + options.momentum)
             x[:, cut] += lead * estimate[cut]
-        cut = slice(*edges[t % options.period :][:2])
+        cut = cuts[t % options.period]
         for machine in set(machines):
             devices = np.array(machines) == machine
             x[devices, cut] = np.average(x[devices, cut], axis=0, weights=weights[devices])
@@ -239,8 +247,8 @@ def test_chunks_cover_each_piece_in_proportion_to_the_weights(numel, period, mem
     weights = {f"m{k}": 1 + k % 3 for k in range(members)}
     owned = dict.fromkeys(weights, 0)
     for t in range(period):
-        piece = piece_of(numel, period, t)
-        chunks = chunks_of(numel, period, t, weights)
+        piece = piece_of(numel, period, t, bundle_of(numel, period, members))
+        chunks = chunks_of(piece.stop - piece.start, weights)
         assert [0, *(cut.stop for cut in chunks.values())] == [
             *(cut.start for cut in chunks.values()),
             piece.stop - piece.start,
@@ -258,7 +266,9 @@ def test_each_of_64_members_uploads_little_more_than_twice_what_each_of_two_does
     weights = {f"m{k}": 1 for k in range(64)}
     uploads = dict.fromkeys(weights, 0.0)
     for t in range(period):
-        for owner, cut in chunks_of(numel, period, t, weights).items():
+        piece = piece_of(numel, period, t, bundle_of(numel, period, 64))
+        chunks = chunks_of(piece.stop - piece.start, weights) or {f"m{t // 2}": piece}
+        for owner, cut in chunks.items():
             nbytes = (cut.stop - cut.start) / BLOCK * 68 + header_bytes
             for member in weights:
                 uploads[member] += 63 * nbytes if member == owner else nbytes

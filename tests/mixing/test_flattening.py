@@ -71,7 +71,7 @@ def test_only_the_weights_of_linear_layers_change(is_tied):
     blocks = buckets_of(model)
     before = {name: p.detach().clone() for name, p in model.named_parameters()}
     values = torch.cat([block.x.detach() for block in blocks])
-    Tiles(whole(blocks), LONGEST_SIDE).flatten(values, CPU)
+    Tiles(whole(blocks), LONGEST_SIDE, 32).flatten(values, CPU)
     for block, part in zip(blocks, whole(blocks).split(values), strict=True):
         block.step(part, 0.0)
     for name, p in model.named_parameters():
@@ -79,16 +79,17 @@ def test_only_the_weights_of_linear_layers_change(is_tied):
         torch.testing.assert_close(p.detach(), flattened(before[name][None])[0] if is_linear else before[name])
 
 
-def test_muons_matrices_get_a_longer_step_than_the_head_that_adamw_trains():
+@pytest.mark.parametrize(("period", "gain"), [(1, 2.0), (4, 2.0), (8, 2.52), (64, 3.0)])
+def test_only_the_gain_of_muons_matrices_rises_with_the_period(period, gain):
     model = language_model()
     blocks = buckets_of(model, partial(Muon, lr=0.1, weight_decay=0.0, momentum=0.9, betas=(0.9, 0.99), eps=1e-8))
     before = {name: float(p.detach().norm()) for name, p in model.named_parameters()}
     values = torch.cat([block.x.detach() for block in blocks])
-    Tiles(whole(blocks), LONGEST_SIDE).flatten(values, CPU)
+    Tiles(whole(blocks), LONGEST_SIDE, period).flatten(values, CPU)
     for block, part in zip(blocks, whole(blocks).split(values), strict=True):
         block.x.detach().copy_(part)
     gains = [float(model[k].weight.detach().norm()) / before[f"{k}.weight"] for k in range(7)]
-    assert gains == pytest.approx([1.0, 2.6, 1.0, 2.6, 2.6, 2.6, 2.0])
+    assert gains == pytest.approx([1.0, gain, 1.0, gain, gain, gain, 2.0], abs=0.005)
 
 
 def test_the_tiles_of_any_chunk_are_its_whole_rows_of_matrices():
@@ -106,7 +107,7 @@ def test_the_tiles_of_any_chunk_are_its_whole_rows_of_matrices():
             begins = [first + row * columns for row in range(rows)]
             inside = [(begin, columns) for begin in begins if start <= begin <= stop - columns]
             expected += inside if len(inside) > 1 else []
-        tiles = [*tiles_of(FlatRange(blocks, start, stop, torch.float32), 8)]
+        tiles = [*tiles_of(FlatRange(blocks, start, stop, torch.float32), 8, 1)]
         found = [(start + first + row * columns, columns) for first, rows, columns, _ in tiles for row in range(rows)]
         assert found == expected
         assert all(min(rows, columns) <= 8 for _, rows, columns, _ in tiles)
@@ -117,7 +118,7 @@ def test_the_modelled_flops_are_those_of_whole_matrices():
     blocks = buckets_of(model)
     chunk = whole(blocks)
     with FlopCounterMode(display=False) as counter:
-        Tiles(chunk, LONGEST_SIDE).flatten(torch.randn(chunk.numel), CPU)
+        Tiles(chunk, LONGEST_SIDE, 1).flatten(torch.randn(chunk.numel), CPU)
     modelled = flops_per_element(block.spec for block in blocks) * chunk.numel
     assert modelled == pytest.approx(counter.get_total_flops(), rel=0.02)
 
@@ -127,7 +128,7 @@ def test_small_batches_get_tiles_that_cost_a_small_share_of_their_passes(tokens)
     blocks = buckets_of(nn.Sequential(nn.Linear(256, 256, bias=False), nn.Linear(256, 1, bias=False)))
     chunk = whole(blocks)
     with FlopCounterMode(display=False) as counter:
-        Tiles(chunk, longest_side(6 * tokens)).flatten(torch.randn(chunk.numel), CPU)
+        Tiles(chunk, longest_side(6 * tokens), 1).flatten(torch.randn(chunk.numel), CPU)
     assert 0.5 < counter.get_total_flops() / (FLOPS_SHARE * 6 * tokens * chunk.numel) <= 1
 
 

@@ -16,7 +16,7 @@ from shoal.core.state import Block, Gate
 from shoal.core.world import Owners, Work
 from shoal.core.world_view import WorldView
 from shoal.mixing import Context, adaptive
-from shoal.mixing._delta_owners import overlap_of
+from shoal.mixing._delta_owners import bundle_of, overlap_of
 from shoal.mixing._round_closing import SLACK_S
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.faults import Freeze, Strain
@@ -129,6 +129,14 @@ def test_a_faster_member_keeps_to_the_pace_of_the_slowest(noise):
     run = timed([0.3, 0.5, 0.5, 0.45], 150, noise=noise)
     assert run.mean_lag < USUAL_LAG
     assert run.seconds < 1.1 * 150 * 0.5
+
+
+def test_much_faster_members_keep_that_pace_although_bundles_arrive_in_every_second_step():
+    step_s = [0.32, 0.32, 0.5, 0.5, 0.5, 0.5, 0.48, 0.48]
+    assert bundle_of(NUMEL, PERIOD, len(step_s)) == 2
+    run = timed(step_s, 80)
+    assert run.mean_lag < USUAL_LAG
+    assert run.seconds < 1.1 * 80 * 0.5
 
 
 def test_all_end_with_equal_agreed_weights_after_stalls():

@@ -362,6 +362,6 @@ def test_lists_of_tensors_are_written_with_one_operator() -> None:
     with Recorder() as recorder:
         private.copy_each(views, values)
         private.add_each(views, values)
-        private.zero_each(views[:1])
-    assert vector.tolist() == [0.0, 4.0, 6.0]
+        private.scale_each(views[:1], 0.25)
+    assert vector.tolist() == [0.5, 4.0, 6.0]
     assert len(recorder.operators) == 3

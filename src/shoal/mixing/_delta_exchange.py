@@ -18,7 +18,7 @@ from shoal.core.world import Peer, Tag, Task, Work
 from shoal.mixing._base import BaseMixing
 from shoal.mixing._bounds import Bounds
 from shoal.mixing._delta_messages import Signs, decode, empty_rows, magnitudes_of, weighted_sum
-from shoal.mixing._delta_owners import chunks_of, overlap_of
+from shoal.mixing._delta_owners import bundle_of, chunks_of, overlap_of
 from shoal.mixing._delta_routes import Routes
 from shoal.mixing._flat import FlatRange
 from shoal.mixing._outer_step import OuterStep
@@ -36,6 +36,8 @@ class Exchange(ABC):
 
     overlap = OVERLAP
     """The steps from the start of a round to its update."""
+    bundle = 1
+    """The consecutive pieces that one round carries."""
 
     def __init__(self, mixing: BaseMixing, routes: Routes, bounds: Bounds) -> None:
         self._world = mixing.world
@@ -52,8 +54,8 @@ class Exchange(ABC):
         """The change of the agreed weights, with the same bits on all members, and the chunks whose updates it leaves
         out as faulty. Call it inside a computation."""
 
-    def own_chunk(self, t: int) -> slice | None:
-        """The elements of the piece of round `t` whose outer step this worker takes."""
+    def own_chunk(self, piece: FlatRange) -> slice | None:
+        """The elements of `piece` whose outer step this worker takes."""
         return None
 
     def _mean(self, t: int, span: FlatRange, deltas: Arrived) -> tuple[Tensor, float]:
@@ -110,23 +112,25 @@ class TwoHops(Exchange):
     ) -> None:
         super().__init__(mixing, routes, bounds)
         self._outer_step = outer_step
-        self._period = period
-        self._chunks = cache(partial(chunks_of, numel, period, weights=weights))
+        self._owners = [*weights]
+        self._chunks = cache(partial(chunks_of, weights=weights))
         self._duty: Task[Signs] | None = None
         """That for the latest round in which this worker owns a chunk."""
-        self.overlap = overlap_of(period)
+        self.overlap = overlap_of(period, flattens=outer_step.flattens)
+        self.bundle = bundle_of(numel, period, len(weights))
 
-    def own_chunk(self, t: int) -> slice | None:
-        return self._chunks(t % self._period).get(self._world.me)
+    def own_chunk(self, piece: FlatRange) -> slice | None:
+        return self._chunks(piece.numel).get(self._world.me)
 
     def start(self, t: int, piece: FlatRange, own: Signs) -> Task[Arrived]:
         world = self._world
         routes = self._routes
-        chunks = self._chunks(t % self._period)
+        # An empty piece has one owner, so that its round still needs every member.
+        chunks = self._chunks(piece.numel) or {self._owners[t // self.bundle % len(self._owners)]: slice(0, 0)}
         for owner, cut in chunks.items() if world.me in routes.heads else ():
             routes.send(Tag(DELTAS, t), own.chunk(cut), [owner])
         duty = None
-        if (cut := self.own_chunk(t)) is not None:
+        if (cut := chunks.get(world.me)) is not None:
             duty = self._duty = world.spawn(self._own(t, piece.part(cut), own.chunk(cut), self._duty), UPDATES)
 
         async def update_of(owner: Peer) -> Signs:
@@ -172,5 +176,5 @@ class TwoHops(Exchange):
         magnitudes = {owner: magnitudes_of(update.rows, piece) for owner, update in counted.items()}
         factors = self._bounds.updates(t, magnitudes, {owner: update.usual for owner, update in counted.items()})
         update = decode([(factors.get(owner, 0.0), each.rows) for owner, each in arrived.items()], piece)
-        chunks = self._chunks(t % self._period)
+        chunks = self._chunks(piece.numel)
         return update, [chunks[owner] for owner, factor in factors.items() if not factor]

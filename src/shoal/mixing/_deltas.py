@@ -95,7 +95,8 @@ class StreamedDeltas(BaseMixing):
         self._overlap = self._exchange.overlap
         has_slack = is_group and world.open  # a run with fixed membership must not depend on the clock
         closes_rounds = has_slack and not self._is_spare
-        self._closing = RoundClosing(world, routes, self._overlap, context.steps) if closes_rounds else None
+        bundle = self._exchange.bundle
+        self._closing = RoundClosing(world, routes, self._overlap, bundle, context.steps) if closes_rounds else None
         self._in_flight = deque[_Round]()
         self._applied = deque[_Round](maxlen=min(MOST_UNDONE, self._overlap + (period if has_slack else 0)))
         self._shifted: set[int] = set()
@@ -119,7 +120,10 @@ class StreamedDeltas(BaseMixing):
 
     def _cuts(self, rounds: Iterable[int]) -> list[slice]:
         places = {number % self._period for number in rounds}
-        return [piece_of(self._numel, self._period, place) for place in sorted(places)]
+        return [self._cut(place) for place in sorted(places)]
+
+    def _cut(self, number: int) -> slice:
+        return piece_of(self._numel, self._period, number, self._exchange.bundle)
 
     def hold_back(self, steps: int) -> None:
         self._held_back = steps
@@ -254,12 +258,12 @@ class StreamedDeltas(BaseMixing):
         self._in_flight.append(_Round(number, piece, own, self._exchange.start(number, piece, own)))
 
     def _piece(self, number: int) -> FlatRange:
-        cut = piece_of(self._numel, self._period, number)
+        cut = self._cut(number)
         return FlatRange(self.blocks, cut.start, cut.stop, self._dtype)
 
     def _own_chunks(self) -> list[FlatRange]:
-        cuts = {number: self._exchange.own_chunk(number) for number in range(self._period)}
-        return [self._piece(number).part(cut) for number, cut in cuts.items() if cut is not None]
+        pieces = map(self._piece, range(self._period))
+        return [piece.part(cut) for piece in pieces if (cut := self._exchange.own_chunk(piece)) is not None]
 
     def _encode(self, piece: FlatRange) -> Tensor:
         values = self._outer_step.progress(piece)

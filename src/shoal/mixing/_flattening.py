@@ -22,13 +22,13 @@ from torch import Tensor
 from shoal.core.plan import BlockSpec
 from shoal.mixing._flat import FlatRange
 from shoal.optim.muon import ITERATION, ITERATIONS
-from shoal.utils.torch_private import copy_each, zero_each
+from shoal.utils.torch_private import copy_each, scale_each
 
 GAIN = 2.0
 """The singular values become this multiple of their root mean square. The signs of an update keep 2 / π of that."""
-MUON_GAIN = 2.6
-"""The same for the matrices that Muon trains. Their deltas are flatter already, so the same norm would lengthen their
-weak directions less. In trials with 8 and 16 members, 3.0 was too much for the built-in GPT."""
+SHORT_PERIOD = 4
+LARGEST_GAIN = 3.0
+"""Beyond a `SHORT_PERIOD`, the gain of Muon's matrices rises up to this."""
 LEAST_SIDE = 16
 LONGEST_SIDE = 1024
 """The range of the limit on a tile's shorter side, to which the FLOPs per element are proportional."""
@@ -49,10 +49,10 @@ class Tile(NamedTuple):
 class Tiles:
     """The tiles of a chunk, whose shorter sides are at most `side`. The methods change its values in place."""
 
-    def __init__(self, chunk: FlatRange, side: int) -> None:
+    def __init__(self, chunk: FlatRange, side: int, period: int) -> None:
         self._starts: dict[tuple[int, int, float], list[int]] = defaultdict(list)
         """Rows, columns and gain → the first element of each such tile."""
-        for start, rows, columns, gain in tiles_of(chunk, side):
+        for start, rows, columns, gain in tiles_of(chunk, side, period):
             self._starts[rows, columns, gain].append(start)
 
     def flatten(self, values: Tensor, device: torch.device) -> None:
@@ -61,9 +61,9 @@ class Tiles:
             flat = flattened(torch.stack(alike).to(device), gain)
             copy_each(alike, [*flat.contiguous().to(values.device)])
 
-    def clear(self, values: Tensor) -> None:
+    def scale(self, values: Tensor, factor: float) -> None:
         for alike, _ in self._views(values):
-            zero_each(alike)
+            scale_each(alike, factor)
 
     def _views(self, values: Tensor) -> Iterator[tuple[list[Tensor], float]]:
         for (rows, columns, gain), starts in self._starts.items():
@@ -76,7 +76,15 @@ def longest_side(pass_flops: float) -> int:
     return int(min(max(affordable, LEAST_SIDE), LONGEST_SIDE))
 
 
-def tiles_of(chunk: FlatRange, side: int) -> Iterator[Tile]:
+def muon_gain(period: int) -> float:
+    """`GAIN` for the matrices that Muon trains.
+
+    Its steps have equal lengths, and partly cancel, so the norm of their sum grows more slowly than the `period`.
+    """
+    return min(LARGEST_GAIN, GAIN * max(1.0, period / SHORT_PERIOD) ** (1 / 3))
+
+
+def tiles_of(chunk: FlatRange, side: int, period: int) -> Iterator[Tile]:
     offset = 0
     for block, cut in chunk.cuts.items():
         orthogonalised = block.stepper.orthogonalised if block.stepper else ()
@@ -85,7 +93,7 @@ def tiles_of(chunk: FlatRange, side: int) -> Iterator[Tile]:
             count = min(rows, (cut.stop - start) // columns) - first
             if count < 2:
                 continue
-            gain = MUON_GAIN if start in orthogonalised else GAIN
+            gain = muon_gain(period) if start in orthogonalised else GAIN
             parts = -(-count // side) if columns > side else 1
             for begin, end in pairwise(first + count * k // parts for k in range(parts + 1)):
                 yield Tile(offset + start - cut.start + begin * columns, end - begin, columns, gain)

@@ -10,11 +10,11 @@ The estimate has two uses. A new owner begins with it, so the momentum outlasts 
 at a *lead* of m v from the agreed weights, where the momentum will have taken those when their deltas arrive. Deltas
 are measured from there. If the momentum ends, the last lead counts as unsent progress.
 
-What the signs of an update miss is its owner's *residual*, which is added to the next one. Flattened tiles have none:
-it would delay their largest elements, and that costs more than losing it. Elsewhere it keeps elements without a
-gradient in place, such as the embeddings of rare tokens. The exact v and the residual last for one membership epoch.
+What the signs of an update miss is its owner's *residual*, which is added to the next one. It keeps elements without a
+gradient in place, such as the embeddings of rare tokens. But it also delays the largest elements, so only a share of it
+is kept. The exact v and the residual last for one membership epoch.
 
-The *plain* step has d = mean, and no lead.
+The *plain* step has d = mean, the whole residual, and no lead.
 """
 
 from __future__ import annotations
@@ -34,6 +34,9 @@ from shoal.utils.finite import finite
 
 VELOCITY = "adaptive.velocity"
 """The key of the estimate of v in `Block.mixing_state`. It may differ between members."""
+KEPT = 0.8
+KEPT_IN_TILES = 0.4
+"""The share of the residual that the flattened step keeps, outside its tiles and in them."""
 
 
 class OuterStep:
@@ -45,13 +48,14 @@ class OuterStep:
     def __init__(self, context: Context, momentum: float, period: int) -> None:
         self._momentum = momentum
         self._device = context.world.device
-        self._flattens = context.flattens and momentum > 0
-        self._lead = momentum if self._flattens else 0.0
-        self._estimate_rate = 1 / (1 + momentum) if self._flattens else 1 - momentum
+        self.flattens = context.flattens and momentum > 0
+        self._lead = momentum if self.flattens else 0.0
+        self._estimate_rate = 1 / (1 + momentum) if self.flattens else 1 - momentum
         """Without a lead the estimate may lag, and then has less of the signs' noise."""
+        self._period = period
         self._side = longest_side(period * context.pass_flops)
         specs = [block.spec for block in context.blocks]
-        self.flops_per_element = flops_per_element(specs, self._side) if self._flattens else 0.0
+        self.flops_per_element = flops_per_element(specs, self._side) if self.flattens else 0.0
         self._velocities: dict[int, Tensor] = {}
         self._residuals: dict[int, Tensor] = {}
         """The first element of an own chunk → its exact v, and its residual."""
@@ -75,7 +79,7 @@ class OuterStep:
     def take(self, t: int, chunk: FlatRange, mean: Tensor) -> Tensor:
         """The rows of the owner's update in round `t`. `mean` is overwritten."""
         velocity = None
-        tiles = Tiles(chunk, self._side) if self._flattens and self._has_momentum(t) else None
+        tiles = Tiles(chunk, self._side, self._period) if self.flattens and self._has_momentum(t) else None
         if tiles is not None:
             tiles.flatten(mean, self._device)
         if self._has_momentum(t):
@@ -87,7 +91,7 @@ class OuterStep:
         if finite(magnitudes_of(rows, chunk)):
             residual = self._residuals[chunk.start] = mean.sub_(decode([(1.0, rows)], chunk))
             if tiles is not None:
-                tiles.clear(residual)
+                tiles.scale(residual.mul_(KEPT), KEPT_IN_TILES / KEPT)
         elif velocity is not None:
             velocity.zero_()
         return rows

@@ -40,18 +40,19 @@ class RoundClosing:
     """The rule of one machine's head in one membership epoch.
 
     Args:
-        overlap: as in `Exchange`.
+        overlap, bundle: as in `Exchange`. The rounds of a bundle arrive together, so its steps are timed together.
         steps: the length of the run, if it is known.
     """
 
-    def __init__(self, world: World, routes: Routes, overlap: int, steps: int | None) -> None:
+    def __init__(self, world: World, routes: Routes, overlap: int, bundle: int, steps: int | None) -> None:
         self._world = world
         self._routes = routes
         self._overlap = overlap
+        self._bundle = bundle
         self._most_slack = math.inf if steps is None else SLACK_SHARE * steps
         self._durations = deque[float](maxlen=RECENT_STEPS)
-        self._ended_at: float | None = None
-        """The time at which the previous step ended."""
+        self._ends = deque[float](maxlen=bundle)
+        """The times at which the previous steps ended."""
         self._slowest = -1
         self._advanced_at = world.now()
         """The step of the slowest member, as the rounds tell it, and when this member saw it rise."""
@@ -63,7 +64,8 @@ class RoundClosing:
         world = self._world
         usual_s = median(self._durations) if len(self._durations) >= FEWEST_STEPS else 0.0
         slack = math.ceil(min(SLACK_S / usual_s, self._most_slack)) if usual_s else 0
-        deadline = (self._ended_at or 0.0) + (1.0 if self._is_stalled else 1 + GRACE) * usual_s
+        began_at = self._ends[0] if self._ends else 0.0
+        deadline = began_at + (1.0 if self._is_stalled else 1 + GRACE) * self._bundle * usual_s
         self._lead = min(slack, max(0.0, self._lead - GIVEN_BACK))
         has_given_up = False
         for number, arrival in in_flight:
@@ -76,12 +78,12 @@ class RoundClosing:
                 break
             self._observe(number, arrival.result())
         now = world.now()
-        self._is_stalled = has_given_up and now - self._advanced_at > STALL * usual_s
+        self._is_stalled = has_given_up and now - self._advanced_at > (STALL + self._bundle - 1) * usual_s
         if self._is_stalled:
             self._lead = t - self._overlap - self._slowest
-        elif self._ended_at is not None:
-            self._durations.append(now - self._ended_at)
-        self._ended_at = now
+        elif self._ends:
+            self._durations.append((now - began_at) / len(self._ends))
+        self._ends.append(now)
         newest = max((message.tag.step for message in world.inbox(DELTAS)), default=t)
         return min(newest, t + slack) if newest > t + self._overlap else t
 

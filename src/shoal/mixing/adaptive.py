@@ -23,15 +23,17 @@ difference from them. Two to four steps later their mean is applied, weighted by
     s_i = sign(x_i - a);  m = sum_i (b_i / B) s_i;  a <- a + u;  x_i <- x_i + u - s_i
 
 Two machines send their signs to each other, and u = m. From three on, each chunk has an owner, which receives its
-signs and sends the signs of the update to all, so that a member's traffic does not grow with the group. That update has
-Nesterov `momentum` μ, and the owner keeps what its signs miss:
+signs and sends the signs of the update to all, so that a member's traffic does not grow with the group. If the chunks
+are tiny, two steps' parts travel together. The update has Nesterov `momentum` μ, and the owner keeps what its signs
+miss:
 
     d = flatten(m);  v <- μ v + d;  u = sign(d + μ v + what was missed)
 
 Under momentum, `flatten` gives the owner's rows of each linear layer equal singular values, twice their root mean
-square (2.6 times under Muon). What the signs miss of those rows is dropped. Members then train at a + μ v, where the
-agreed weights will be when their deltas arrive, and measure those from there. They estimate v from the updates.
-``optimizer.outer_step = "plain"`` turns all of that off.
+square (under Muon up to three times, for long periods). Of what the signs miss, 40 % is kept in those rows and 80 %
+elsewhere. The delay is at most three steps. Members train at a + μ v, where the agreed weights will be when their
+deltas arrive, and measure those from there. They estimate v from the updates. ``optimizer.outer_step = "plain"`` turns
+all of that off.
 
 What a member's signs miss stays in x_i - a, and is sent later. A member without samples only applies the updates. Each
 member keeps its own optimizer state. Adam divides by the gradient's magnitude, which has more noise on b_i samples than

@@ -43,6 +43,8 @@ MOST_STRIDE = 16
 INNER_BETA = 0.5
 INNER_MUON_MOMENTUM = 0.8
 HIGHEST_SECOND_BETA = 0.999
+FLATTENED_DECAY = 2.5
+"""Flattening lengthens the weight decay in a delta about so many times."""
 
 
 def is_adaptive_optimizer(optimizer: str | Optimizer) -> bool:
@@ -105,9 +107,9 @@ def inner_options(options: Mapping[str, Any], momentum: float, parts: float = 1)
     """Those of an adaptive optimizer's `options` that depend on the group, with their values for a member that has one
     of so many `parts` of the batch, under this outer `momentum`.
 
-    The second moment averages as many samples as on one machine. Weight decay has no noise, so the `gain` that makes
-    up for noise must not lengthen it. An embedding's raised rate loses that gain too, or the members would drift apart.
-    What Muon leaves to AdamW gets only the outer momentum.
+    The second moment averages as many samples as on one machine. Weight decay has no noise, so neither the `gain` that
+    makes up for noise nor flattening may lengthen it. An embedding's raised rate loses that gain too, or the members
+    would drift apart. What Muon leaves to AdamW gets only the outer momentum.
     """
     first, second = options["betas"]
     if _is_muon(options) and parts > 1:
@@ -117,7 +119,7 @@ def inner_options(options: Mapping[str, Any], momentum: float, parts: float = 1)
     if _is_muon(options):
         changed["momentum"] = min(options["momentum"], INNER_MUON_MOMENTUM) if momentum else options["momentum"]
     if "weight_decay" in options:
-        changed["weight_decay"] = options["weight_decay"] / gain(parts)
+        changed["weight_decay"] = options["weight_decay"] / (FLATTENED_DECAY * gain(parts) if parts > 1 else 1)
     if (factor := options.get("embedding_factor")) is not None:
         changed["embedding_factor"] = max(min(factor, 1.0), factor / gain(parts))
     return changed

@@ -14,7 +14,7 @@ from typing import Any
 
 from shoal.core.world import Peer
 from shoal.mixing._delta_messages import SIGNS
-from shoal.mixing._delta_owners import overlap_of, turns_of
+from shoal.mixing._delta_owners import bundle_of, overlap_of
 from shoal.mixing._flattening import FLOPS_SHARE
 from shoal.mixing._lookups import lookup_bytes, sends_head_early
 from shoal.mixing._spares import window_of
@@ -226,7 +226,7 @@ class Deltas(Method):
     @property
     def overlap(self) -> int:
         """The most local steps from sending a delta to applying its update."""
-        return overlap_of(self.period)
+        return overlap_of(self.period, flattens=self.momentum > 0)
 
     @property
     def margin(self) -> float:
@@ -245,11 +245,11 @@ class Deltas(Method):
             busy_s = nbytes * heads.all_byte_s / LINK_LOAD
             return max(slowed_s + nbytes * heads.handling_byte_s, busy_s, (heads.latency_s + busy_s) / OVERLAP)
         busy_s = nbytes * heads.chunked_byte_s(self.owners) / LINK_LOAD
-        turns = turns_of(group.sizes.numel, self.period, len(self.owners) or heads.count)
+        bundle = bundle_of(group.sizes.numel, self.period, len(self.owners) or heads.count)
         outer_s = self._outer_step_s(group)
         slowed_s += outer_s
         load = busy_s / max(busy_s, slowed_s)  # on a full link, each hop gets only half of it
-        under_way_s = 2 * heads.latency_s + turns * outer_s + busy_s * (1 + turns) / (2 - load)
+        under_way_s = 2 * heads.latency_s + bundle * outer_s + busy_s * (1 + bundle) / (2 - load)
         return max(
             slowed_s + 2 * nbytes * heads.handling_byte_s / heads.count,
             busy_s,

@@ -214,9 +214,9 @@ def copy_each(targets: list[Tensor], values: list[Tensor]) -> None:
     cast(Any, torch)._foreach_copy_(targets, values)
 
 
-def zero_each(targets: list[Tensor]) -> None:
-    """As `add_each`, but fills the targets with zeros."""
-    cast(Any, torch)._foreach_zero_(targets)
+def scale_each(targets: list[Tensor], factor: float) -> None:
+    """As `add_each`, but multiplies the targets by `factor`."""
+    cast(Any, torch)._foreach_mul_(targets, factor)
 
 
 # -------------------------------------------------------------------------------------------------------- operators
