@@ -100,9 +100,9 @@ def write_job(folder: Path, kind: str, tokens: int | None) -> None:
     (folder / "source.toml").rename(job)
 
 
-def race(folder: Path, parameters: int, groups: Sequence[str], outer_steps: Sequence[str]) -> list[str]:
+def race(folder: Path, parameters: int, groups: Sequence[str], outer_steps: Sequence[str], seed: int) -> list[str]:
     """Print the worths of `groups` with each of `outer_steps`. Returns the names of all runs."""
-    settings = as_flags(SETTINGS)
+    settings = as_flags([*SETTINGS, f"run.seed={seed}"])
     one = cluster_text([REFERENCE_GFLOPS], parameters)
     *_, alone = simulated(folder, "alone", one, *settings)
     steps = alone["step"]
@@ -147,6 +147,7 @@ def main() -> None:
     parser.add_argument("job", choices=PARAMETERS)
     parser.add_argument("groups", nargs="*", help=f"cards with counts, joined by +; known: {', '.join(STEP_S)}")
     parser.add_argument("--tokens", type=int, help="for pretrain: the length of the run")
+    parser.add_argument("--seed", type=int, default=0, help="of all runs; each seed needs its own folder")
     parser.add_argument("--plain", action="store_true", help="also train each group with the plain outer step")
     parser.add_argument("--fine-tune", type=Path, metavar="RECORDS", help="for pretrain: GSM8K's test set")
     parser.add_argument("--keep", type=Path, help="a folder for the runs of one job; those in it are not repeated")
@@ -156,7 +157,7 @@ def main() -> None:
         folder.mkdir(parents=True, exist_ok=True)
         write_job(folder, options.job, options.tokens)
         outer_steps = [DEFAULT_STEP, "plain"] if options.plain else [DEFAULT_STEP]
-        names = race(folder, PARAMETERS[options.job], options.groups, outer_steps)
+        names = race(folder, PARAMETERS[options.job], options.groups, outer_steps, options.seed)
         for name in names if options.fine_tune else ():
             print(f"after fine-tuning, {name}: {fine_tuned(folder, name, options.fine_tune):.3f}", flush=True)
 
