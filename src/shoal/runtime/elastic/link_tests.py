@@ -113,12 +113,13 @@ class LinkTests:
 
     async def first_slow(self, peers: Sequence[Peer], *, within: float, flows: int, is_inbound: bool) -> Peer | None:
         """Test the links to `peers` in turn, or those from them, until one is slow twice in a row. Once may be a pause
-        of that peer, so it gets `within` seconds to answer an echo in between."""
+        of that peer, so it gets `within` seconds to answer an echo in between. The second burst only rules that out,
+        and is given up sooner."""
         for peer in peers:
             with suppress(PeerLost):
                 if await self._is_slow(peer, flows, is_inbound=is_inbound):
                     await self._pings.unresponsive({peer: within})
-                    if await self._is_slow(peer, flows, is_inbound=is_inbound):
+                    if await self._is_slow(peer, max(1, flows // 2), is_inbound=is_inbound):
                         return peer
         return None
 
