@@ -49,7 +49,7 @@ class Fault:
     def _break_deltas(self, patch):
         def broken(start):
             def starting(exchange, t, piece, own):
-                is_broken = self._affects(exchange._world) and own.samples
+                is_broken = self._affects(exchange._world) and own.samples and piece.numel
                 return start(exchange, t, piece, replace(own, rows=self._broken(own.rows)) if is_broken else own)
 
             return starting

@@ -110,7 +110,8 @@ def test_copying_only_the_pieces_gives_the_weights_of_copying_all(
         monkeypatch.setattr(StreamedDeltas, method, lambda self, *_: [slice(0, self._numel)])
     whole = simulate(setting, tmp_path / "whole").raise_errors()
     assert pieces.choices[-1]["mixing"]["momentum"]
-    assert pieces.taken("a")[-1].copied < whole.taken("a")[-1].copied / 3
+    few, many = (sum(step.copied for step in group.taken("a")[-4:]) for group in (pieces, whole))
+    assert few < many / 3
     start = nn.utils.parameters_to_vector(NextByte(0).model.parameters()).detach()
     results = [group.results["a"][: len(start)] for group in (pieces, whole)]
     assert torch.dist(*results) < 0.02 * torch.dist(results[0], start)
