@@ -109,6 +109,10 @@ class Method(ABC):
         """The most transfers that share a worker's uplink throughout a step, in a group of so many `machines`."""
         return 1
 
+    def bundle(self, sizes: Sizes, machines: int) -> int:
+        """The consecutive steps whose messages are sent together."""
+        return 1
+
     def spare_window(self, sizes: Sizes, workers: int) -> int:
         """The steps by which a spare may lag before it is waited for."""
         return window_of(self.received_bytes(sizes, workers))
@@ -245,7 +249,7 @@ class Deltas(Method):
             busy_s = nbytes * heads.all_byte_s / LINK_LOAD
             return max(slowed_s + nbytes * heads.handling_byte_s, busy_s, (heads.latency_s + busy_s) / OVERLAP)
         busy_s = nbytes * heads.chunked_byte_s(self.owners) / LINK_LOAD
-        bundle = bundle_of(group.sizes.numel, self.period, len(self.owners) or heads.count)
+        bundle = self.bundle(group.sizes, heads.count)
         outer_s = self._outer_step_s(group)
         slowed_s += outer_s
         load = busy_s / max(busy_s, slowed_s)  # on a full link, each hop gets only half of it
@@ -273,6 +277,9 @@ class Deltas(Method):
     def flows(self, machines: int) -> int:
         """In two hops, each other machine may be sent a delta and an update at once."""
         return self.hops * (machines - 1) if machines >= SMALLEST_GROUP else 1
+
+    def bundle(self, sizes: Sizes, machines: int) -> int:
+        return bundle_of(sizes.numel, self.period, len(self.owners) or machines) if self._is_chunked(machines) else 1
 
     def state_bytes(self, sizes: Sizes) -> float:
         """It catches up beforehand."""

@@ -23,6 +23,7 @@ class EpochForecast(ABC):
         lag: the steps whose updates may be under way. If there are any, an interrupted step still counts.
         queued_bytes: what a link may have to deliver before a further message.
         flows: the transfers that share a worker's uplink throughout a step.
+        bundle: the steps whose waits for the network all fall into one of them.
         outlasts_stalls: the steps go on for a while without a member that has stalled.
         can_abort: a step may be given up without losing earlier ones.
         can_measure: measuring the links would interrupt no transfer.
@@ -38,6 +39,7 @@ class EpochForecast(ABC):
     lag: int = 0
     queued_bytes: float = 0.0
     flows: int = 1
+    bundle: int = 1
     outlasts_stalls: bool = False
     can_abort: bool = True
     can_measure: bool = True

@@ -410,7 +410,7 @@ class Monitor:
         usual_s = max(forecast.step_s, min(self._durations, default=0.0))
         successors = self._successors
         return StallLimits(
-            overdue_s=(1 + OVERDUE_SHARE) * usual_s + OVERDUE_S,
+            overdue_s=(1 + OVERDUE_SHARE) * forecast.bundle * usual_s + OVERDUE_S,
             workers=self._workers,
             bursts=self._tests.next_peers(successors, MOST_BURSTS) if forecast.flows > 1 else tuple(successors),
             burst_s=self._link_backoff * stall_s if forecast.can_abort else LONGEST_STALL_S * self._link_backoff,

@@ -41,6 +41,7 @@ class ReplicaForecast(EpochForecast):
             lag=choice.period,
             queued_bytes=choice.method.queued_bytes(tuner.sizes, others + 1),
             flows=choice.method.flows(others + 1),
+            bundle=choice.method.bundle(tuner.sizes, others + 1),
             outlasts_stalls=bool(choice.period) and len(tuner.by_machine(choice.workers)) > 2,
             can_measure=not assignment.catching_up,
             dispensable=tuple(choice.shares) if choice.period and not tuner.everyone else (),
