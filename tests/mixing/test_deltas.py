@@ -33,7 +33,7 @@ def several_blocks(monkeypatch):
     monkeypatch.setattr(harness, "D", len(USED))
 
 
-def with_samples(samples, machines, flattens=False):
+def with_samples(samples, machines, flattens=False, all_weights=True):
     """The parameter a is a hidden matrix."""
 
     def make(context):
@@ -41,7 +41,9 @@ def with_samples(samples, machines, flattens=False):
         own = samples[peers.index(context.world.me)]
         context.blocks[-1].matrices = [(0, *SHAPES["a"])]
         machine_of = dict(zip(peers, machines, strict=True))
-        return adaptive.strategy(replace(context, batch=own, machines=machine_of, flattens=flattens))
+        return adaptive.strategy(
+            replace(context, batch=own, machines=machine_of, flattens=flattens, all_weights=all_weights)
+        )
 
     return make
 
@@ -59,7 +61,7 @@ def whole_rows(cut):
     return rows[(rows[:, 0] >= cut.start) & (rows[:, -1] < cut.stop)] - cut.start
 
 
-def expected_parameters(problem, samples, machines, options, steps, flattens=False):
+def expected_parameters(problem, samples, machines, options, steps, flattens=False, longest_delay=4):
     """Every worker's parameters after each step of SGD. If it `flattens`, one owner must have all chunks."""
     x = np.zeros((problem.n, NUMEL))
     x[:, USED] = problem.starts()
@@ -73,7 +75,6 @@ def expected_parameters(problem, samples, machines, options, steps, flattens=Fal
     if has_owners:  # the chunks are tiny, so every second round carries two pieces
         for k in range(1, options.period, 2):
             cuts[k - 1 : k + 1] = slice(0, 0), slice(edges[k - 1], edges[k + 1])
-    longest_delay = 3 if flattens else 4
     in_flight = []
     history = []
     for t in range(steps):
@@ -138,15 +139,15 @@ def test_streamed_deltas_follow_their_update_rule(samples, machines, options):
     assert all(torch.equal(first, other) for other in others)
 
 
-@pytest.mark.parametrize("period", [1, 4])
-def test_the_owner_flattens_the_mean_and_members_train_ahead(period):
+@pytest.mark.parametrize(("period", "all_weights", "longest_delay"), [(1, True, 3), (4, True, 3), (4, False, 4)])
+def test_the_owner_flattens_the_mean_and_members_train_ahead(period, all_weights, longest_delay):
     samples = (2, 1, 3, 2)
     machines = (0, 1, 2, 2)
     problem = Problem(len(samples), equal_start=True)
     options = adaptive.Options(period=period, momentum=0.6, owners={"p0001": 1})
-    mixing = with_samples(samples, machines, flattens=True)
+    mixing = with_samples(samples, machines, flattens=True, all_weights=all_weights)
     trained = train(problem, Setting(mixing=mixing, options=options, steps=13, buckets=3, cluster=FAST))
-    expected = expected_parameters(problem, samples, machines, options, 13, flattens=True)
+    expected = expected_parameters(problem, samples, machines, options, 13, flattens=True, longest_delay=longest_delay)
     np.testing.assert_allclose(trained.xs[1:], expected, rtol=0, atol=1e-9)
     assert not np.allclose(expected, expected_parameters(problem, samples, machines, options, 13))
 

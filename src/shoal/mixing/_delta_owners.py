@@ -26,13 +26,16 @@ def bundle_of(numel: int, period: int, owners: int) -> int:
     return max(1, min(wanted, period, LARGEST_BUNDLE))
 
 
-def overlap_of(period: int, *, flattens: bool = False) -> int:
+def overlap_of(period: int, *, is_urgent: bool = False) -> int:
     """The steps from sending a delta to applying its update.
 
-    Each hop gets `OVERLAP`, since it waits for the slowest of many members, but both no more than a period. An outer
-    step that `flattens` is longer and suffers more from the delay, so it gets one step less.
+    Each hop gets `OVERLAP`, since it waits for the slowest of many members, but both no more than a period.
+
+    Args:
+        is_urgent: the update gets one step less. That pays for the flattened step on all weights. Adapters lose little
+            from the delay, and need that step for their records' unequal lengths.
     """
-    return max(min(2 * OVERLAP - flattens, period), OVERLAP)
+    return max(min(2 * OVERLAP - is_urgent, period), OVERLAP)
 
 
 def piece_of(numel: int, period: int, t: int, bundle: int = 1) -> slice:

@@ -28,6 +28,11 @@ class ParameterGroup:
     share: float
 
 
+def trains_all_weights(job: Job) -> bool:
+    """Whether the members exchange the model's own weights, and not only the job's adapter or a shared script's."""
+    return job.model.adapt.name == "none" and not job.model.args.get("is_adapter")
+
+
 def methods_for(job: Job, fixed: Mapping[str, Any], group: Group, *, elastic: bool = True) -> Iterator[Method]:
     """The `allowed_methods` for the job's optimizer and length. Chunks stay equal, so that the job names no device."""
     steps = job.run.steps if follows_rule(job.optimizer.name, is_private=job.data.private) else None
@@ -62,7 +67,7 @@ def parameter_groups(job: Job, plan: Plan) -> list[ParameterGroup]:
 
 def method_steps(job: Job, method: Method, shares: Sequence[int]) -> float:
     """The steps that make the progress of one exact step, for replicas with these `shares` of the batch."""
-    all_weights = job.model.adapt.name == "none"
+    all_weights = trains_all_weights(job)
     return method.steps_per_exact_step(workers=effective_members(shares), steps=job.run.steps, all_weights=all_weights)
 
 

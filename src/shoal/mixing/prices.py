@@ -230,7 +230,7 @@ class Deltas(Method):
     @property
     def overlap(self) -> int:
         """The most local steps from sending a delta to applying its update."""
-        return overlap_of(self.period, flattens=self.momentum > 0)
+        return overlap_of(self.period)
 
     @property
     def margin(self) -> float:
@@ -257,7 +257,7 @@ class Deltas(Method):
         return max(
             slowed_s + 2 * nbytes * heads.handling_byte_s / heads.count,
             busy_s,
-            under_way_s / self.overlap,
+            under_way_s / overlap_of(self.period, is_urgent=self.momentum > 0),
         )
 
     def steps_per_exact_step(self, *, workers: float, steps: float, all_weights: bool) -> float:

@@ -20,6 +20,7 @@ from shoal.job import Job
 from shoal.job.tables import Compression
 from shoal.mixing.cut_costs import cut_steps, unmeasured_codecs
 from shoal.mixing.group_links import Sizes
+from shoal.mixing.job_prices import trains_all_weights
 from shoal.runtime.elastic.decision import Decision, Role, decide
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.replicas.assignment import Assignment
@@ -34,7 +35,6 @@ from shoal.runtime.preparation.arrangement import Arrangement, Arranger, Replica
 from shoal.runtime.preparation.defaults import open_defaults
 from shoal.runtime.preparation.holding import FROZEN, Holder
 from shoal.runtime.preparation.resources import less_overhead
-from shoal.runtime.scripts.jobs import trains_all_weights
 from shoal.utils.text import plural
 
 NOTICEABLE = 1.02

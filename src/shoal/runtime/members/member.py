@@ -9,6 +9,7 @@ from contextlib import suppress
 from shoal.core.state.checkpoint import MANIFEST
 from shoal.core.world import World
 from shoal.errors import PeerLost
+from shoal.mixing.job_prices import trains_all_weights
 from shoal.runtime.hooks.ledger import LedgerFiles
 from shoal.runtime.loop.weights import Weights
 from shoal.runtime.members import manifest, reachability
@@ -19,7 +20,6 @@ from shoal.runtime.preparation.prepare import Prepared
 from shoal.runtime.roster.active_runs import state_folder
 from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.roster.totals import WorkerRecord
-from shoal.runtime.scripts.jobs import trains_all_weights
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worlds.process import ProcessWorld
 from shoal.runtime.worlds.rendezvous import from_environment

@@ -13,9 +13,9 @@ from typing import Any, cast
 
 from shoal.errors import Notice, UserError
 from shoal.job import Job
+from shoal.mixing.job_prices import trains_all_weights
 from shoal.runtime.members.reachability import RELAY_REMEDY, Reach
 from shoal.runtime.members.run_download import DownloadedRun, DownloadProgress, download_run
-from shoal.runtime.scripts.jobs import trains_all_weights
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.dialing import NOT_ADMITTED

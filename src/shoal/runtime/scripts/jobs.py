@@ -33,11 +33,6 @@ def is_shared(job: Job) -> bool:
     return job.model.factory == FACTORY
 
 
-def trains_all_weights(job: Job) -> bool:
-    """Whether the members of any job exchange the model's own weights, and not only an adapter's."""
-    return not job.model.args.get("is_adapter") if is_shared(job) else job.model.adapt.name == "none"
-
-
 def follows_group_rule(job: Job) -> bool:
     """`follows_rule` for any job. That of a script depends on the script's own optimizer."""
     if is_shared(job):

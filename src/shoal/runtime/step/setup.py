@@ -26,6 +26,7 @@ from shoal.job import Job
 from shoal.job.changed_options import EARLIER, with_options
 from shoal.memory import unspill
 from shoal.mixing import Context, Groups, Mixing
+from shoal.mixing.job_prices import trains_all_weights
 from shoal.runtime.step.compiling import compiled_blocks
 from shoal.runtime.step.graph_stage import partition_graph
 from shoal.runtime.step.handshake import Hello, engine
@@ -326,6 +327,7 @@ def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate,
             loaded=loaded,
             flattens=job.optimizer.outer_step == "flattened",
             pass_flops=_pass_flops(plan),
+            all_weights=trains_all_weights(job),
         )
         parts.append((name, registry.strategy("mixing", name)(context), context.blocks))
     return parts[0][1] if len(parts) == 1 else Groups(parts)

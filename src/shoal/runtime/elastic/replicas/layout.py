@@ -18,6 +18,7 @@ from shoal.data import Drawn
 from shoal.errors import BadMessage, Late, NotAdmitted, PeerError, UserError
 from shoal.job import Job
 from shoal.mixing import Setting, traits_of, unfit
+from shoal.mixing.job_prices import trains_all_weights
 from shoal.runtime.elastic.best_model import BestModel, step_to_share
 from shoal.runtime.elastic.decision import Decision, Role
 from shoal.runtime.elastic.layout import ElasticLayout, Idle, MemberContext
@@ -47,7 +48,6 @@ from shoal.runtime.loop.replanning import remaining
 from shoal.runtime.loop.report_fields import EpochFields
 from shoal.runtime.loop.reporting import Outcome
 from shoal.runtime.loop.stopping import Stopping
-from shoal.runtime.scripts.jobs import trains_all_weights
 from shoal.runtime.step.handshake import refuse_mismatch
 from shoal.runtime.step.setup import Executor, Parts
 from shoal.utils import registry

@@ -14,6 +14,7 @@ from shoal.data import Drawn
 from shoal.data.block_leases import BlockOrder
 from shoal.job import Job
 from shoal.mixing.group_rule import MOST_STRIDE
+from shoal.mixing.job_prices import trains_all_weights
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.decision import Decision, LayoutRules, Role
 from shoal.runtime.elastic.replicas.assignment import Assignment, assign, recovery_of, settled
@@ -30,7 +31,7 @@ from shoal.runtime.elastic.replicas.tuning import Tuner, is_adaptive
 from shoal.runtime.elastic.reports import Reports, final_holders, servers
 from shoal.runtime.elastic.shards import leasing
 from shoal.runtime.hooks.federation import has_sites
-from shoal.runtime.scripts.jobs import follows_group_rule, trains_all_weights
+from shoal.runtime.scripts.jobs import follows_group_rule
 from shoal.utils.text import names
 
 ROUGH_DEAD_BAND = 0.35
