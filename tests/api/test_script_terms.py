@@ -16,6 +16,7 @@ from shoal.api.sharing.rows import Rows
 from shoal.api.sharing.weights import TrainableWeights
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.mixing.job_prices import trains_all_weights
 from shoal.runtime.scripts import jobs, terms
 
 
@@ -108,7 +109,7 @@ def test_scripts_and_jobs_do_not_join_each_other() -> None:
 def test_a_script_that_trains_an_adapter_is_priced_and_relayed_as_one(is_frozen: bool) -> None:
     model = nn.Sequential(nn.Linear(8, 8).requires_grad_(not is_frozen), nn.Linear(8, 1))
     job = hosted(described(), is_adapter=TrainableWeights(model).is_adapter)
-    assert jobs.trains_all_weights(job) is not is_frozen
+    assert trains_all_weights(job) is not is_frozen
 
 
 def test_slow_rows_are_sampled_more_thinly_and_still_compared(monkeypatch: pytest.MonkeyPatch) -> None:
