@@ -254,10 +254,11 @@ class Deltas(Method):
         slowed_s += outer_s
         load = busy_s / max(busy_s, slowed_s)  # on a full link, each hop gets only half of it
         under_way_s = 2 * heads.latency_s + bundle * outer_s + busy_s * (1 + bundle) / (2 - load)
+        shortest_overlap = overlap_of(self.period, is_urgent=self.momentum > 0)  # adapters may have a step more
         return max(
             slowed_s + 2 * nbytes * heads.handling_byte_s / heads.count,
             busy_s,
-            under_way_s / overlap_of(self.period, is_urgent=self.momentum > 0),
+            under_way_s / shortest_overlap,
         )
 
     def steps_per_exact_step(self, *, workers: float, steps: float, all_weights: bool) -> float:

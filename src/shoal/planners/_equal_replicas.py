@@ -15,6 +15,7 @@ from torch import nn
 from shoal.job import Job
 from shoal.mixing.cut_costs import codec_steps
 from shoal.mixing.group_links import Sizes
+from shoal.mixing.job_prices import trains_all_weights
 from shoal.mixing.subsets import Candidate
 from shoal.planners._blocks import blocks_of
 from shoal.planners._estimate import Estimator, RouteScore
@@ -94,7 +95,7 @@ class ReplicaSearch:
             sizes=self._sizes,
             wires=self._estimator.wires,
             steps=self.job.run.steps,
-            all_weights=self.job.model.adapt.name == "none",
+            all_weights=trains_all_weights(self.job),
             route=self._route,
             fits=self._fits,
             methods=self._methods,

@@ -29,7 +29,7 @@ class ReplicaForecast(EpochForecast):
         """The forecast for the member `me`, which has reported `compute`."""
         choice = assignment.choice
         is_compared = len(tuner.speeds) > 1 and me in tuner.speeds
-        others = max(1, len(tuner.by_machine(choice.shares)) - 1) if choice.period else 1
+        machines = max(2, len(tuner.by_machine(choice.shares)))
         return cls(
             tuner=tuner,
             choice=choice,
@@ -39,9 +39,9 @@ class ReplicaForecast(EpochForecast):
             is_compared=is_compared,
             is_provisional=is_compared and compute.is_rough and not compute.speed,
             lag=choice.period,
-            queued_bytes=choice.method.queued_bytes(tuner.sizes, others + 1),
-            flows=choice.method.flows(others + 1),
-            bundle=choice.method.bundle(tuner.sizes, others + 1),
+            queued_bytes=choice.method.queued_bytes(tuner.sizes, machines),
+            flows=choice.method.flows(machines),
+            bundle=choice.method.bundle(tuner.sizes, machines),
             outlasts_stalls=bool(choice.period) and len(tuner.by_machine(choice.workers)) > 2,
             can_measure=not assignment.catching_up,
             dispensable=tuple(choice.shares) if choice.period and not tuner.everyone else (),
