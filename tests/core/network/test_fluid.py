@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 import random
 from dataclasses import dataclass
+from itertools import permutations
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -13,7 +15,7 @@ from hypothesis import strategies as st
 from core.network.test_maxmin import reference
 from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster, Link
-from shoal.core.network import FluidNetwork
+from shoal.core.network import AdaptiveNetwork, FluidNetwork, fluid
 
 MEGABYTE = 1e6
 
@@ -254,3 +256,48 @@ def test_a_limited_way_leaves_the_rest_to_others_and_its_flows_go_on_afterwards(
     assert network.advance(10.0) == []
     network.limit(None, 10.0)
     assert ends(network) == {1: 11.25}
+
+
+def random_history(kind: type[FluidNetwork | AdaptiveNetwork], seed: int) -> dict[object, float]:
+    """The ends of flows among random starts, cancellations and limits, and the fluid model's rates and unsent bytes."""
+    draw = random.Random(seed)
+    cluster = random_cluster(draw)
+    network = kind(cluster)
+    history = dict[object, float]()
+    now = 0.0
+    for flow in range(1, 60):
+        now += draw.choice([0.0, 0.0, 0.0, draw.random(), 8 * draw.random()])
+        while (at := network.next_completion(now)) <= now:
+            history.update(dict.fromkeys(network.advance(at), at))
+        network.start(flow, *draw.sample(cluster.peers, 2), draw.uniform(1e4, 3e6), now)
+        if draw.random() < 0.1:
+            network.cancel([draw.randint(1, flow)], now)
+        if draw.random() < 0.1:
+            most = draw.choice([0.0, 1e5, math.inf])
+            network.limit(lambda src, dst, most=most: most if dst == cluster.peers[0] else math.inf, now)
+        if isinstance(network, FluidNetwork):
+            for running, rate in network.rates().items():
+                history["rate", flow, running] = rate
+                history["left", flow, running] = network.left(running, now)
+    network.limit(None, now)
+    return history | ends(network)
+
+
+@pytest.mark.parametrize("kind", [FluidNetwork, AdaptiveNetwork])
+@pytest.mark.parametrize("seed", range(6))
+def test_arrays_give_the_times_of_loops(kind: type[FluidNetwork | AdaptiveNetwork], seed: int) -> None:
+    expected = random_history(kind, seed)
+    for large in (1, 4):
+        with mock.patch.object(fluid, "LARGE_COMPONENT", large):
+            assert random_history(kind, seed) == pytest.approx(expected, rel=1e-7)
+
+
+def test_members_that_all_send_to_each_other_need_no_loop_over_all_paths_for_each_end() -> None:
+    cluster = flat(24, up=MEGABYTE, down=MEGABYTE)
+    network = FluidNetwork(cluster)
+    pairs = list(permutations(cluster.peers, 2))
+    for flow, (src, dst) in enumerate(pairs):
+        network.start(flow, src, dst, 1e4 + flow, 0.0)
+    with mock.patch.object(fluid, "fill", wraps=fluid.fill) as fill:
+        assert len(ends(network)) == len(pairs)
+    assert sum(len(call.args[1]) for call in fill.call_args_list) < len(pairs) ** 2 / 50

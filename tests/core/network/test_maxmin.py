@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.core.network import fill
+from shoal.core.network.maxmin import fill_arrays
 
 
 def reference(capacities: list[float], flows: list[set[int]], caps: list[float]) -> list[float]:
@@ -101,3 +103,12 @@ def test_capacity_is_never_exceeded_and_nothing_is_left_that_a_flow_could_use(
         assert rate * count <= cap * (1 + 1e-9)
         saturated = [r for r in resources if load[r] >= capacities[r] * (1 - 1e-9)]
         assert saturated or rate == pytest.approx(cap / count)
+
+
+@given(cases())
+def test_arrays_give_the_same_rates(case: tuple[list[float], list[tuple[int, float, list[int]]]]) -> None:
+    capacities, streams = case
+    counts, caps, resources = zip(*streams, strict=True)
+    crossed = np.array([each + [len(capacities)] * (4 - len(each)) for each in resources]).T
+    rates = fill_arrays(np.array([*capacities, math.inf]), np.array(counts, dtype=float), np.array(caps), crossed)
+    assert list(rates) == pytest.approx(fill(capacities, streams), rel=1e-9)

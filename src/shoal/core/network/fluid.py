@@ -7,72 +7,25 @@ same path get equal rates, so a path counts the bytes served to each, and a flow
 When a flow starts or ends, rates are recomputed only for paths connected to it through *contended* resources. A
 resource is contended if the paths that cross it could demand more than its capacity (each at most its bottleneck's); in
 real clusters most are not. Rates are computed lazily, once per instant, when the next completion is asked for.
+While a component is large, as when all members send to each other, a `PathTable` computes all rates at once instead.
 """
 
 from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Iterable
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator
+from itertools import chain
 
 from shoal.cluster import Cluster
 from shoal.core.network.interface import Most, Watcher
 from shoal.core.network.maxmin import fill
+from shoal.core.network.path_table import PathTable
+from shoal.core.network.paths import Component, Path, Resource
 from shoal.core.network.underlay import ways
 
-_ROUNDING = 1e-9  # relative; demand is a running sum
-
-
-@dataclass(slots=True, eq=False)
-class _Resource:
-    capacity: float
-    demand: float = 0.0  # the most that the paths in use could demand
-    contended: bool = False
-    paths: dict[_Path, None] = field(default_factory=dict)  # in use, in the order in which they came into use
-
-    def enter(self, path: _Path) -> None:
-        self.paths[path] = None
-        self.demand += path.cap
-        self.contended = self.demand > self.capacity * (1.0 + _ROUNDING)
-
-    def leave(self, path: _Path) -> None:
-        del self.paths[path]
-        self.demand = self.demand - path.cap if self.paths else 0.0
-        self.contended = self.demand > self.capacity * (1.0 + _ROUNDING)
-
-
-@dataclass(slots=True, eq=False)
-class _Path:
-    """The path from one host to another, or within one.
-
-    Each of its flows had sent `served` bytes at time `since` and sends at `rate` from then on; the first ends at `end`.
-    """
-
-    resources: tuple[_Resource, ...]
-    latency: float
-    jitter: float
-    between: tuple[str, str]  # devices, one on each of its hosts
-    full: float = field(init=False)  # its capacity in bytes/s
-    cap: float = field(init=False)  # the same, after `limit`
-    flows: list[tuple[float, int]] = field(default_factory=list)  # heap of (mark on `served`, flow)
-    served: float = 0.0
-    since: float = 0.0
-    rate: float = 0.0
-    end: float = math.inf
-    component: _Component | None = None
-    watchers: dict[int, Watcher] = field(default_factory=dict)
-
-    def __post_init__(self) -> None:
-        self.cap = self.full = min((r.capacity for r in self.resources), default=math.inf)
-
-
-@dataclass(slots=True, eq=False)
-class _Component:
-    """Paths that share contended resources, or a single path that shares none. Their rates are computed together."""
-
-    paths: list[_Path]
-    current: bool = True  # until the rate of one of them is recomputed
+LARGE_COMPONENT = 128
+"""From so many paths on, arrays compute rates faster than loops. They are kept until half as many paths are in use."""
 
 
 class FluidNetwork:
@@ -83,16 +36,17 @@ class FluidNetwork:
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self._resources: dict[str, _Resource] = {}
-        self._paths: dict[tuple[str, ...], _Path] = {}
-        self._of_pair: dict[tuple[str, str], _Path] = {}
-        self._path_of: dict[int, _Path] = {}
+        self._resources: dict[str, Resource] = {}
+        self._paths: dict[tuple[str, ...], Path] = {}
+        self._of_pair: dict[tuple[str, str], Path] = {}
+        self._path_of: dict[int, Path] = {}
         self._most: Most | None = None
-        self._changed: dict[_Path, None] = {}  # paths whose flows have changed since rates were computed
-        self._freed: dict[_Resource, None] = {}  # contended resources that a path has left
+        self._changed: dict[Path, None] = {}  # paths whose flows have changed since rates were computed
+        self._freed: dict[Resource, None] = {}  # contended resources that a path has left
         self._now = 0.0
-        self._next: list[tuple[float, int, _Component]] = []  # heap of (when its first flow ends, number, component)
+        self._next: list[tuple[float, int, Component]] = []  # heap of (when its first flow ends, number, component)
         self._computed = 0
+        self._table: PathTable | None = None  # replaces the components
 
     def __len__(self) -> int:
         """The number of active flows."""
@@ -160,8 +114,12 @@ class FluidNetwork:
 
     def next_completion(self, until: float = math.inf) -> float:
         """When the next flow will end if none is added, or infinity, whatever `until` is."""
+        if self._table is not None and (self._changed or self._table.is_stale):
+            self._share_table(self._table)
         if self._changed or self._freed:
             self._share()
+        if self._table is not None:
+            return self._table.first_end
         while self._next and not self._next[0][2].current:
             heapq.heappop(self._next)
         return self._next[0][0] if self._next else math.inf
@@ -174,12 +132,8 @@ class FluidNetwork:
         ended: list[int] = []
         while (at := self.next_completion()) <= now:
             self._now = at
-            while self._next and self._next[0][0] == at:
-                component = heapq.heappop(self._next)[2]
-                if component.current:
-                    for path in component.paths:
-                        if path.end == at:
-                            self._finish(path, ended)
+            for path in self._ending_paths():
+                self._finish(path, ended)
         self._now = now
         ended.sort()
         return ended
@@ -194,6 +148,8 @@ class FluidNetwork:
     def rates(self) -> dict[int, float]:
         """Bytes/s of each active flow."""
         self.next_completion()
+        if self._table is not None:
+            self._table.write_rates()
         return {flow: self._path_of[flow].rate for flow in sorted(self._path_of)}
 
     def crossing(self) -> dict[str, tuple[float, list[int]]]:
@@ -206,20 +162,20 @@ class FluidNetwork:
 
     # ------------------------------------------------------------------------------------------------ paths
 
-    def _path(self, src: str, dst: str) -> _Path:
+    def _path(self, src: str, dst: str) -> Path:
         path = self._of_pair.get((src, dst))
         if path is None:
             link = self.cluster.link(src, dst)
             crossed = ways(self.cluster, src, dst)
             key = (*crossed, self.cluster.host_of(src).name, self.cluster.host_of(dst).name)
             if key not in self._paths:
-                shared = [self._resources.setdefault(name, _Resource(rate)) for name, rate in crossed.items()]
-                self._paths[key] = _Path(tuple(shared), link.latency_s, link.jitter_s, (src, dst))
+                shared = [self._resources.setdefault(name, Resource(rate)) for name, rate in crossed.items()]
+                self._paths[key] = Path(tuple(shared), link.latency_s, link.jitter_s, (src, dst))
                 self._paths[key].cap = self._allowed(self._paths[key])
             path = self._of_pair[src, dst] = self._paths[key]
         return path
 
-    def _allowed(self, path: _Path) -> float:
+    def _allowed(self, path: Path) -> float:
         return path.full if self._most is None else min(path.full, self._most(*path.between))
 
     # ------------------------------------------------------------------------------------------------- time
@@ -227,17 +183,29 @@ class FluidNetwork:
     def _move(self, now: float) -> None:
         """Move the clock to `now`, before which no flow may end."""
         if now > self._now:
-            if self.next_completion() < now:
-                raise ValueError(f"a transfer ends at {self._next[0][0]} s: advance to {now} s before changing flows")
+            if (end := self.next_completion()) < now:
+                raise ValueError(f"a transfer ends at {end} s: advance to {now} s before changing flows")
             self._now = now
 
-    def _update_served(self, path: _Path) -> None:
+    def _ending_paths(self) -> Iterator[Path]:
+        """The paths whose first flow ends now. The caller finishes each before it takes the next."""
+        if self._table is not None:
+            yield from self._table.take_first()
+        while self._next and self._next[0][0] == self._now:
+            component = heapq.heappop(self._next)[2]
+            if component.current:
+                yield from (path for path in component.paths if path.end == self._now)
+
+    def _update_served(self, path: Path) -> None:
         """Count what `path` has served until now."""
+        if self._table is not None and path in self._table:
+            self._table.take(path)
+            self._changed[path] = None
         if path.flows and self._now > path.since:
             path.served += path.rate * (self._now - path.since)
         path.since = self._now
 
-    def _finish(self, path: _Path, ended: list[int]) -> None:
+    def _finish(self, path: Path, ended: list[int]) -> None:
         """End the first flow of `path`, and all with the same mark."""
         path.served, path.since = path.flows[0][0], self._now
         while path.flows and path.flows[0][0] <= path.served:
@@ -247,7 +215,7 @@ class FluidNetwork:
             ended.append(flow)
         self._touch(path)
 
-    def _touch(self, path: _Path) -> None:
+    def _touch(self, path: Path) -> None:
         """Update `path` after it has lost flows."""
         if path.flows:
             self._changed[path] = None
@@ -259,7 +227,7 @@ class FluidNetwork:
         path.rate = 0.0
         self._leave(path)
 
-    def _leave(self, path: _Path) -> None:
+    def _leave(self, path: Path) -> None:
         """Withdraw the demand of `path`, so that others may get more."""
         for resource in path.resources:
             if resource.contended:
@@ -270,22 +238,37 @@ class FluidNetwork:
 
     def _share(self) -> None:
         """Recompute the rates of all affected paths, component by component."""
-        seen: set[_Path] = set()
+        seen: set[Path] = set()
+        remaining = (path for resource in self._freed for path in resource.paths)  # may lie in several components
+        sizes = [self._share_component(path, seen) for path in chain(self._changed, remaining) if path not in seen]
+        self._changed.clear()
+        self._freed.clear()
+        if max(sizes, default=0) >= LARGE_COMPONENT:
+            self._begin_table()
+
+    def _begin_table(self) -> None:
+        self._next.clear()
+        self._changed = dict.fromkeys(self._path_of.values())
         for path in self._changed:
-            if path not in seen:
-                self._share_component(path, seen)
-        for resource in self._freed:  # the remaining paths may lie in several components
-            for path in resource.paths:
-                if path not in seen:
-                    self._share_component(path, seen)
+            self._update_served(path)
+        self._table = PathTable()
+        self._share_table(self._table)
+
+    def _share_table(self, table: PathTable) -> None:
+        """Recompute all rates, or leave them to components if few paths are in use."""
+        if 2 * (len(table) + len(self._changed)) < LARGE_COMPONENT:
+            self._changed.update(dict.fromkeys(table.take_all()))
+            self._table = None
+            return
+        table.share(self._changed, self._now)
         self._changed.clear()
         self._freed.clear()
 
-    def _share_component(self, first: _Path, seen: set[_Path]) -> None:
-        """Compute the rates of all paths that contended resources connect to `first`."""
+    def _share_component(self, first: Path, seen: set[Path]) -> int:
+        """Compute the rates of all paths that contended resources connect to `first`, and return their number."""
         seen.add(first)
         paths = [first]
-        index: dict[_Resource, int] = {}
+        index: dict[Resource, int] = {}
         streams: list[tuple[int, float, list[int]]] = []
         for path in paths:  # grows as it goes
             crossed: list[int] = []
@@ -302,7 +285,7 @@ class FluidNetwork:
             rates = fill([resource.capacity for resource in index], streams)
         else:
             rates = [first.cap / len(first.flows)]
-        component = _Component(paths)
+        component = Component(paths)
         for path, rate in zip(paths, rates, strict=True):
             if path.component is not None:
                 path.component.current = False
@@ -310,8 +293,9 @@ class FluidNetwork:
             self._flow_at(path, rate)
         self._computed += 1
         heapq.heappush(self._next, (min(path.end for path in paths), self._computed, component))
+        return len(paths)
 
-    def _flow_at(self, path: _Path, rate: float) -> None:
+    def _flow_at(self, path: Path, rate: float) -> None:
         """From now on each flow of `path` gets `rate`; predict when its first one ends."""
         now = self._now
         self._update_served(path)

@@ -12,6 +12,11 @@ from __future__ import annotations
 import heapq
 from collections.abc import Sequence
 
+import numpy as np
+from numpy.typing import NDArray
+
+Floats = NDArray[np.float64]
+
 
 def fill(capacities: Sequence[float], streams: Sequence[tuple[int, float, Sequence[int]]]) -> list[float]:
     """Rates per flow, one for each stream.
@@ -57,4 +62,39 @@ def fill(capacities: Sequence[float], streams: Sequence[tuple[int, float, Sequen
                 for r in resources:
                     left[r] -= level * count
                     active[r] -= count
+    return rates
+
+
+def fill_arrays(capacities: Floats, counts: Floats, caps: Floats, crossed: NDArray[np.intp]) -> Floats:
+    """As `fill`, but faster for hundreds of streams.
+
+    Each pass fills all resources whose streams have no smaller share elsewhere, so a few passes suffice.
+
+    Args:
+        capacities: of each resource, in bytes/s.
+        counts: the number of flows of each stream.
+        caps: on the sum of their rates.
+        crossed: a column of resources for each stream. One of infinite capacity pads the shorter columns.
+    """
+    left = capacities.copy()
+    limits = caps / counts
+    rates = np.empty(len(counts))
+    growing = np.arange(len(counts))
+
+    def per_resource(values: Floats) -> Floats:
+        return np.bincount(crossed.ravel(), np.concatenate([values] * len(crossed)), len(left)).astype(np.float64)
+
+    while len(growing):
+        shares = np.maximum(left, 0.0)[crossed] / per_resource(counts)[crossed]
+        levels = np.minimum(shares.min(axis=0), limits)
+        is_full = np.ones(len(left), dtype=bool)
+        is_full[crossed[levels < shares]] = False
+        is_fixed = is_full[crossed].any(axis=0) | (levels == limits)
+        rates[growing] = levels
+        left -= per_resource(np.where(is_fixed & (levels < np.inf), levels * counts, 0.0))
+        rest = np.flatnonzero(~is_fixed)
+        growing = growing[rest]
+        counts = counts[rest]
+        limits = limits[rest]
+        crossed = crossed.take(rest, axis=1)
     return rates
