@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
+from itertools import permutations
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -26,7 +27,7 @@ from shoal.planners import planning
 from shoal.runtime.elastic.stages import placement
 from shoal.runtime.worlds.peer import ROSTER
 from shoal.simulation.virtual import world
-from shoal.simulation.virtual.faults import Arrive
+from shoal.simulation.virtual.faults import Arrive, Fault, Strain
 from shoal.simulation.virtual.shard_cache import VirtualShardCache
 
 CLUSTER = flat(3, latency=1e-3, bandwidth=1e6, flops=1e5)
@@ -41,6 +42,8 @@ EXACT = ('mixing={name="adaptive", codec="none", late=false}', "run.log_every=1"
 """On `NARROW` links this keeps the friends on standby."""
 POOL = ('plan={name="even", execution="modules", layers=["embed", "blocks.*", "norm", "head"]}', "batch.size=4")
 ARRIVAL_S = 0.5
+LAG = Strain(links=frozenset(permutations(CLUSTER.peers, 2)), at=3.0, seconds=2.0, latency=0.45)
+"""A step is overdue, so the members test their links and measure them again."""
 
 
 def forms() -> dict[str, list[str]]:
@@ -50,6 +53,7 @@ def forms() -> dict[str, list[str]]:
     with mock.patch.object(world, "Transfer", wraps=world.Transfer) as transfers:
         for overrides in REPLICAS.values():
             _train(overrides, is_pool=False)
+        _train(REPLICAS["deltas"], LAG, is_pool=False)
         with mock.patch("shoal.mixing.prices.steps_per_exact_step", return_value=1.0):
             _train(REPLICAS["deltas"], is_pool=False)  # at its price, so short a run has one worker and spares
         _train(EXACT, is_pool=False, cluster=NARROW)
@@ -61,7 +65,7 @@ def forms() -> dict[str, list[str]]:
 
 
 def _train(
-    overrides: tuple[str, ...], *, is_pool: bool, cluster: Cluster = CLUSTER, index: Index | None = None
+    overrides: tuple[str, ...], *faults: Fault, is_pool: bool, cluster: Cluster = CLUSTER, index: Index | None = None
 ) -> None:
     job = load(runs.HERE / "job.toml", [*COMMON, *overrides])
     if is_pool:
@@ -70,7 +74,7 @@ def _train(
         plan = planning.plan(job, replace(cluster, devices=cluster.devices[:1]))
     shards = {} if index is None else {peer: VirtualShardCache(index, is_origin=peer == A) for peer in cluster.peers}
     with TemporaryDirectory() as root:
-        session = Members(job, plan, cluster, Path(root), shards=shards).run((A, B), Arrive(C, ARRIVAL_S))
+        session = Members(job, plan, cluster, Path(root), shards=shards).run((A, B), Arrive(C, ARRIVAL_S), *faults)
     assert session.outcomes.keys() == {A, B, C}, session.errors
 
 
