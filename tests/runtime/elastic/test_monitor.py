@@ -6,11 +6,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from itertools import pairwise, product
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from runtime.worker.test_adaptive import RUN, train
-from runtime.worker.test_slow_uplinks import STEP_S, WIDER, A, B, cards
+from runtime.worker.test_slow_uplinks import PARAMETERS, STEP_S, WIDER, A, B, cards
 from runtime.worlds.clusters import flat
 from shoal.core.world import Payload, Tag, World
 from shoal.job import Job
@@ -19,6 +20,7 @@ from shoal.runtime.elastic.forecast import EpochForecast
 from shoal.runtime.elastic.known_links import KnownLinks
 from shoal.runtime.elastic.link_tests import LinkTests
 from shoal.runtime.elastic.monitor import MAX_BACKOFF, Monitor
+from shoal.runtime.elastic.pings import Pings
 from shoal.simulation.virtual.faults import Strain
 from shoal.simulation.virtual.simulation import Simulation
 
@@ -61,6 +63,23 @@ def test_a_path_is_not_slow_because_deltas_and_updates_fill_its_uplink(slow_peer
     faults = [Strain(links=frozenset({(A, slow_peer)}), at=0.0, seconds=30.0, bandwidth=uplink / 15)]
     Simulation(cluster, numeric=False, faults=faults if slow_peer else []).run(program)
     assert found == [slow_peer]
+
+
+@pytest.mark.system
+def test_a_step_that_waits_for_a_bundle_tests_no_link(
+    make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On full uplinks, the tests would make the next steps late too."""
+    monkeypatch.setattr("shoal.mixing._delta_owners.LEAST_CHUNK", PARAMETERS)
+    job = make_job(*RUN, WIDER, "run.steps=24", "run.log_every=20", 'mixing={name="adaptive", period=8}')
+    cluster = flat(4, latency=0.02, up=PARAMETERS / 160, flops=72 * PARAMETERS, memory_bandwidth=1e11)
+    with mock.patch.object(Pings, "round_trip_s", autospec=True, side_effect=Pings.round_trip_s) as pings:
+        played = train(job, cluster, numeric=False)
+    assert [len(choice["shares"]) for choice in played.choices] == [4]
+    ends = [event.at for event in played.simulation.traces[A].events if event.kind == "step"]
+    durations = [end - start for start, end in pairwise(ends)]
+    assert max(durations) > 1.1 * min(durations)
+    assert pings.call_count == 0
 
 
 @dataclass(frozen=True, kw_only=True)
