@@ -66,10 +66,10 @@ def _admitted_differences(played: Played) -> Iterator[str]:
 
 def _peers_at(launch: Launch, time: float) -> list[str]:
     """The members with which it has last begun to train."""
-    lists = [
-        report.fields["peers"] for at, report in launch.reports if at <= time and report.kind in ("start", "members")
-    ]
-    return lists[-1] if lists else []
+    for at, report in reversed(launch.reports):
+        if at <= time and report.kind in ("start", "members"):
+            return launch.first_peers if report.kind == "start" else report.fields["peers"]
+    return []
 
 
 def _were_connected(played: Played, one: Launch, other: Launch, since: float, until: float) -> bool:

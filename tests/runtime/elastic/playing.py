@@ -33,7 +33,11 @@ the end waits as long for the others, instead of a day, and one that still runs 
 
 @dataclass
 class Launch:
-    """One process of a member. It has neither an `outcome` nor an `error` if it was killed."""
+    """One process of a member. It has neither an `outcome` nor an `error` if it was killed.
+
+    Args:
+        first_peers: the epoch in which it began to train. Its report of that leaves out the members on standby.
+    """
 
     member: str
     began: float
@@ -41,6 +45,7 @@ class Launch:
     outcome: Outcome | None = None
     error: Exception | None = None
     reports: list[tuple[float, Report]] = field(default_factory=list)
+    first_peers: list[str] = field(default_factory=list)
 
     @property
     def has_finished(self) -> bool:
@@ -232,6 +237,8 @@ class _Members:
 
         def tell(report: Report) -> None:
             launch.reports.append((world.now(), report))
+            if report.kind == "start":
+                launch.first_peers = [*world.members.peers]
             if report.kind == "serving" and me not in played.announced:
                 played.announced[me] = materials.exported(self._job, played.root / me)
 

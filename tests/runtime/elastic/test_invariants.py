@@ -64,7 +64,7 @@ def change_an_offered_model(played: Played) -> None:
 
 
 def repeat_a_step(played: Played) -> None:
-    played.last_launch("a").fields("start")[0]["peers"] = ["a"]
+    played.last_launch("a").first_peers = ["a"]
     for launch in played.launches:
         launch.began = -200.0
     played.events.append(replace(next(event for event in played.events_of("step") if event.peer != "a"), at=-100.0))
