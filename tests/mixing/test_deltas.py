@@ -61,7 +61,7 @@ def whole_rows(cut):
     return rows[(rows[:, 0] >= cut.start) & (rows[:, -1] < cut.stop)] - cut.start
 
 
-def expected_parameters(problem, samples, machines, options, steps, flattens=False, longest_delay=4):
+def expected_parameters(problem, samples, machines, options, steps, flattens=False, all_weights=False):
     """Every worker's parameters after each step of SGD. If it `flattens`, one owner must have all chunks."""
     x = np.zeros((problem.n, NUMEL))
     x[:, USED] = problem.starts()
@@ -75,6 +75,7 @@ def expected_parameters(problem, samples, machines, options, steps, flattens=Fal
     if has_owners:  # the chunks are tiny, so every second round carries two pieces
         for k in range(1, options.period, 2):
             cuts[k - 1 : k + 1] = slice(0, 0), slice(edges[k - 1], edges[k + 1])
+    longest_delay = 3 if all_weights else 4
     in_flight = []
     history = []
     for t in range(steps):
@@ -91,7 +92,7 @@ def expected_parameters(problem, samples, machines, options, steps, flattens=Fal
                 wanted = update + options.momentum * velocity[cut] + residual[cut]
                 update = signs_of(wanted)
                 residual[cut] = (0.8 if flattens else 1.0) * (wanted - update)
-                residual[cut][tile] *= 0.5
+                residual[cut][tile] *= 0.5 if all_weights else 0.0
             agreed[cut] += update
             x[:, cut] += update - sent[:, cut] - lead * estimate[cut]
             estimate[cut] = (update + options.momentum * estimate[cut]) / (1 + options.momentum)
@@ -139,15 +140,15 @@ def test_streamed_deltas_follow_their_update_rule(samples, machines, options):
     assert all(torch.equal(first, other) for other in others)
 
 
-@pytest.mark.parametrize(("period", "all_weights", "longest_delay"), [(1, True, 3), (4, True, 3), (4, False, 4)])
-def test_the_owner_flattens_the_mean_and_members_train_ahead(period, all_weights, longest_delay):
+@pytest.mark.parametrize(("period", "all_weights"), [(1, True), (4, True), (4, False)])
+def test_the_owner_flattens_the_mean_and_members_train_ahead(period, all_weights):
     samples = (2, 1, 3, 2)
     machines = (0, 1, 2, 2)
     problem = Problem(len(samples), equal_start=True)
     options = adaptive.Options(period=period, momentum=0.6, owners={"p0001": 1})
     mixing = with_samples(samples, machines, flattens=True, all_weights=all_weights)
     trained = train(problem, Setting(mixing=mixing, options=options, steps=13, buckets=3, cluster=FAST))
-    expected = expected_parameters(problem, samples, machines, options, 13, flattens=True, longest_delay=longest_delay)
+    expected = expected_parameters(problem, samples, machines, options, 13, flattens=True, all_weights=all_weights)
     np.testing.assert_allclose(trained.xs[1:], expected, rtol=0, atol=1e-9)
     assert not np.allclose(expected, expected_parameters(problem, samples, machines, options, 13))
 

@@ -36,7 +36,8 @@ VELOCITY = "adaptive.velocity"
 """The key of the estimate of v in `Block.mixing_state`. It may differ between members."""
 KEPT = 0.8
 KEPT_IN_TILES = 0.4
-"""The share of the residual that the flattened step keeps, outside its tiles and in them."""
+"""The share of the residual that the flattened step keeps, outside its tiles and in them. An adapter's tiles keep none:
+its updates are a step later already, and would overshoot at the highest useful rates."""
 
 
 class OuterStep:
@@ -52,6 +53,7 @@ class OuterStep:
         self._lead = momentum if self.flattens else 0.0
         self._estimate_rate = 1 / (1 + momentum) if self.flattens else 1 - momentum
         """Without a lead the estimate may lag, and then has less of the signs' noise."""
+        self._kept_in_tiles = KEPT_IN_TILES if context.all_weights else 0.0
         self._period = period
         self._side = longest_side(period * context.pass_flops)
         specs = [block.spec for block in context.blocks]
@@ -91,7 +93,7 @@ class OuterStep:
         if finite(magnitudes_of(rows, chunk)):
             residual = self._residuals[chunk.start] = mean.sub_(decode([(1.0, rows)], chunk))
             if tiles is not None:
-                tiles.scale(residual.mul_(KEPT), KEPT_IN_TILES / KEPT)
+                tiles.scale(residual.mul_(KEPT), self._kept_in_tiles / KEPT)
         elif velocity is not None:
             velocity.zero_()
         return rows

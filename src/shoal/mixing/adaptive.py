@@ -30,9 +30,9 @@ miss:
     d = flatten(m);  v <- μ v + d;  u = sign(d + μ v + what was missed)
 
 Under momentum, `flatten` gives the owner's rows of each linear layer equal singular values, twice their root mean
-square (under Muon up to three times, for long periods). Of what the signs miss, 40 % is kept in those rows and 80 %
-elsewhere. With all weights, the delay is at most three steps. Members train at a + μ v, where the agreed weights will
-be when their deltas arrive, and measure those from there. They estimate v from the updates.
+square (under Muon up to three times, for long periods). Of what the signs miss, 80 % is kept outside those rows. With
+all weights, 40 % is kept in them, and the delay is at most three steps. Members train at a + μ v, where the agreed
+weights will be when their deltas arrive, and measure those from there. They estimate v from the updates.
 ``optimizer.outer_step = "plain"`` turns all of that off.
 
 What a member's signs miss stays in x_i - a, and is sent later. A member without samples only applies the updates. Each
