@@ -4,7 +4,7 @@
     python benchmarks/all_weights_groups.py pretrain 4090x8 --fine-tune test.jsonl --keep DIR
     python benchmarks/all_weights_groups.py distilgpt2 4090x4 --plain --keep DIR
 
-A row takes 2 to 10 minutes of one core. A miniature of 0.1 M parameters learns Python's source. `gpt` is the built-in
+A row takes 2 to 15 minutes of one core. A miniature of 0.1 M parameters learns Python's source. `gpt` is the built-in
 GPT with Muon, at one machine's best rate, and `pretrain` is the job that `shoal pretrain` writes, with its own length
 or with `--tokens`. `distilgpt2` continues that model's pretraining on the same text, for 64 steps of 256 tokens at the
 default rate of `shoal finetune`. Its group needs 12 GB of memory.
