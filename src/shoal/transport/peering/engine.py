@@ -163,13 +163,17 @@ def has_hung_up(why: str) -> bool:
 
 
 def path(connection: Any) -> Any | None:
-    """The connection's currently selected path, with its remote address and round-trip time."""
-    return next((path for path in connection.paths() if path.is_selected), None)
+    """The connection's present path, with its remote address and round-trip time; None if it has no open path.
+
+    iroh selects one address for all connections to a peer. A working connection may lack a path to that address for
+    minutes, for example after a switch between IPv4 and IPv6. Its relay is taken then, or else its first path.
+    """
+    return max(connection.paths(), key=lambda path: (path.is_selected, path.is_relay), default=None)
 
 
 def relay_of(connection: Any) -> str | None:
     """URL of the iroh relay that carries the connection now; None if it has a direct path."""
-    taken = max(connection.paths(), key=lambda path: (path.is_selected, path.is_relay), default=None)
+    taken = path(connection)
     return taken.remote_addr if taken is not None and taken.is_relay else None
 
 

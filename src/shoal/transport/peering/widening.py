@@ -127,7 +127,7 @@ class SideConnections:
         self._busy.set()
 
     def statistics(self) -> dict[int, Any]:
-        """Of each outgoing connection's selected path. Probes of other paths are often lost, and do not count."""
+        """Of each outgoing connection's present path. Probes of other paths are often lost, and do not count."""
         paths = {number: path(connection) for number, connection in self._outgoing.items()}
         return {number: taken.stats for number, taken in paths.items() if taken is not None}
 
