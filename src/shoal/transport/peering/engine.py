@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 from ipaddress import ip_address
+from operator import attrgetter
 from types import ModuleType
 from typing import Any, cast
 
@@ -168,7 +169,7 @@ def path(connection: Any) -> Any | None:
     iroh selects one address for all connections to a peer. A working connection may lack a path to that address for
     minutes, for example after a switch between IPv4 and IPv6. Its relay is taken then, or else its first path.
     """
-    return max(connection.paths(), key=lambda path: (path.is_selected, path.is_relay), default=None)
+    return max(connection.paths(), key=attrgetter("is_selected", "is_relay"), default=None)
 
 
 def relay_of(connection: Any) -> str | None:
