@@ -167,7 +167,7 @@ def path(connection: Any) -> Any | None:
     """The connection's present path, with its remote address and round-trip time; None if it has no open path.
 
     iroh selects one address for all connections to a peer. A working connection may lack a path to that address for
-    minutes, for example after a switch between IPv4 and IPv6. Its relay is taken then, or else its first path.
+    over a minute, as after a switch between IPv4 and IPv6. Then its relayed path is returned, or else its first.
     """
     return max(connection.paths(), key=attrgetter("is_selected", "is_relay"), default=None)
 
