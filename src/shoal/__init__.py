@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 
 compat.install()
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
-PROTOCOL = 6
+PROTOCOL = 7
 """Peers with the same protocol can train together, whatever their `__version__`. Increase it when a message, job or
 plan that peers exchange changes its format or meaning. docs/formats.md lists the releases' protocols, and
 tests/released/wire pins the messages."""

@@ -11,7 +11,15 @@ import shoal
 from released.wire import records, samples, traffic
 
 FILE = Path(__file__).with_name("pinned.json")
-RELEASED_PROTOCOLS = {"bc442e9": 1, "4182ea3": 1, "f373017b": 2, "a50665bc": 3, "81679313": 4, "d72f893e": 5}
+RELEASED_PROTOCOLS = {
+    "bc442e9": 1,
+    "4182ea3": 1,
+    "f373017b": 2,
+    "a50665bc": 3,
+    "81679313": 4,
+    "d72f893e": 5,
+    "f0f3beeb": 6,
+}
 RECORD = "python tests/released/record.py messages"
 PARTS = {"samples": samples.encoded, "records": records.outlines, "traffic": traffic.forms}
 
