@@ -1,4 +1,4 @@
-# Start with `make finetune` or `make test`. Each target installs what it needs, given Python 3.11 or newer.
+# Start with `make finetune` or `make test`. Each target installs what it needs, given Python 3.14 or newer.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -36,7 +36,7 @@ help: ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
 
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit("Shoal needs Python 3.11 or newer; say which with: make PYTHON=python3.11" if sys.version_info < (3, 11) else 0)'
+	@$(PYTHON) -c 'import sys; sys.exit("Shoal needs Python 3.14 or newer; say which with: make PYTHON=python3.14" if sys.version_info < (3, 14) else 0)'
 	@$(PYTHON) -m venv $(VENV) || { rm -f $@; exit 1; }
 
 # pip's configuration may name a build of torch without CUDA, so pip installs torch in any case.

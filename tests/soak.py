@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
 
-Case = TypeVar("Case")
 thorough = False
 """Set by conftest.py before any test is collected."""
 
 
-def some(cases: Iterable[Case], few: int) -> list[Case]:
+def some[Case](cases: Iterable[Case], few: int) -> list[Case]:
     """All `cases` in `make test-all`; else `few` of them, evenly spread."""
     every = list(cases)
     if thorough or few >= len(every):

@@ -137,7 +137,9 @@ def paired(
     control: Sequence[Result] = (),
 ) -> Figure:
     """`compare` of each run and the baseline's run with the same seed."""
-    return Figure(list(map(compare, results, baseline)), list(map(compare, control, baseline)))
+    return Figure(
+        list(map(compare, results, baseline, strict=True)), list(map(compare, control, baseline, strict=True))
+    )
 
 
 def points_lost(results: Sequence[Result], baseline: Sequence[Result], control: Sequence[Result] = ()) -> Figure:

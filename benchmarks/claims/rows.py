@@ -17,7 +17,7 @@ from functools import cache
 from itertools import accumulate
 from multiprocessing import get_context
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from recipe_audit import audit
 from safetensors.torch import load_file
@@ -37,8 +37,6 @@ from shoal.utils.trace import Event
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
 JOB = EXAMPLES / "first-light" / "job.toml"
-S = TypeVar("S")
-T = TypeVar("T")
 SEED, TUNING_SEED, TUNING_STEPS = 0, 1, 100
 ADAMW = 'name="adamw", weight_decay=0.1, betas=[0.9, 0.95], clip=1.0'
 MOMENTUM, SGD = 'name="sgd", momentum=0.9', 'name="sgd"'
@@ -319,12 +317,12 @@ def _pool() -> ProcessPoolExecutor:
     return ProcessPoolExecutor(len(os.sched_getaffinity(0)), context)
 
 
-def at_once(function: Callable[[S], T], items: Iterable[S]) -> Iterator[T]:
+def at_once[S, T](function: Callable[[S], T], items: Iterable[S]) -> Iterator[T]:
     """`function` of all items in their order, as many at a time as there are cores."""
     return _pool().map(function, items)
 
 
-def run_all(rows: Mapping[S, Row]) -> dict[S, Result]:
+def run_all[S](rows: Mapping[S, Row]) -> dict[S, Result]:
     """All rows, by their names."""
     return dict(zip(rows, at_once(run, rows.values()), strict=True))
 

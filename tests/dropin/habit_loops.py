@@ -180,7 +180,7 @@ def again(rank: int) -> list[Tensor]:
                     optimizer.step()
                 if fails:
                     raise StopIteration
-        except (StopIteration, ShoalError):
+        except StopIteration, ShoalError:
             optimizer.step()
     return [p.detach().clone() for p in model.parameters()]
 

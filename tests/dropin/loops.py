@@ -62,7 +62,7 @@ class Loops:
         try:
             if pipe.poll(IMPORT_PATIENCE) and pipe.recv_bytes() == b"imported" and pipe.poll(PATIENCE):
                 return pickle.loads(pipe.recv_bytes())
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             process.join()
             pipe.close()
             self._members.remove(member)
@@ -99,7 +99,7 @@ def _serve(pipe: Connection) -> None:
     while True:
         try:
             environment, loop, arguments = pickle.loads(pipe.recv_bytes())
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return
         pipe.send_bytes(b"imported")
         os.environ.update(environment)

@@ -105,7 +105,7 @@ def test_the_way_of_a_gpu_gives_the_same_packets(monkeypatch: pytest.MonkeyPatch
             with monkeypatch.context() as there:
                 patch(there, "at_hand", lambda x: False)
                 other = codec.encode(x, rng())
-                assert all(map(alike, packet.parts, other.parts))
+                assert all(map(alike, packet.parts, other.parts, strict=True))
                 assert alike(found, codec.decode(other, x))
 
 

@@ -36,7 +36,7 @@ def test_what_is_sent_is_what_was_computed_last_and_stays_until_it_has_left(seed
             for _ in range(random.randrange(4)):  # it leaves slowly
                 await asyncio.sleep(0)
                 gpu.chance()
-            assert all(map(torch.equal, sent, wanted))
+            assert all(map(torch.equal, sent, wanted, strict=True))
             assert [x.dtype for x in sent] == [x.dtype for x in wanted] and all(x.is_contiguous() for x in sent)
 
     async def all_of_them() -> None:
@@ -60,7 +60,7 @@ def test_what_arrives_is_there_when_it_is_handed_out_and_in_order(seed: int) -> 
         for n, future in enumerate(coming):
             future.add_done_callback(lambda _, n=n: arrived.append(n))
         for future, tensors in zip(coming, wanted, strict=True):
-            assert all(map(torch.equal, await future, tensors))
+            assert all(map(torch.equal, await future, tensors, strict=True))
         staging.close(1.0)
         return arrived
 

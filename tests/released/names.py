@@ -98,7 +98,7 @@ def resolve(place: str) -> Any:
     """What ``"package.module:name.name"`` names, or None."""
     try:
         return pkgutil.resolve_name(place)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return None
 
 
@@ -148,7 +148,7 @@ def arguments(value: Any) -> list[str]:
     """The names of a callable's arguments, ``name=`` where there is a default; none where nobody says them."""
     try:
         parameters = inspect.signature(value).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return []
     found: list[str] = []
     for p in parameters:

@@ -96,7 +96,7 @@ def uncallable(place: str, said: list[str]) -> Iterator[str]:
         return
     try:
         signature = inspect.signature(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return
     star = next((n for n, name in enumerate(said) if name.startswith("*")), len(said))
     for call in (said, [name for name in said if not name.endswith("=")]):  # with everything, then with what is needed

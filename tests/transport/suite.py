@@ -19,7 +19,7 @@ import threading
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import pytest
 import torch
@@ -31,7 +31,6 @@ from shoal.transport import Frame, Limits, Transport
 from shoal.transport.engines import HashStore
 from shoal.utils import registry
 
-T = TypeVar("T")
 NAMES = ["a", "b", "c"]
 PATIENCE = 60.0
 
@@ -97,7 +96,7 @@ async def connected(name: str, names: list[Peer] | None = None, **options: Any) 
         await asyncio.gather(*(end.close() for end in ends.values()))
 
 
-def run(test: Coroutine[Any, Any, T]) -> T:
+def run[T](test: Coroutine[Any, Any, T]) -> T:
     """Run a test with a bound on its time."""
 
     async def bounded() -> T:

@@ -80,7 +80,7 @@ async def read(stream: bytes, draw: random.Random) -> list[Frame]:
     try:
         while True:
             frames.append(await reader.frame())
-    except (Over, Malformed):
+    except Over, Malformed:
         return frames
 
 

@@ -87,7 +87,7 @@ def added_tokens(base: Any, tokenizer: Any) -> list[str]:
         return []
     try:
         known = transformers.AutoTokenizer.from_pretrained(base.name_or_path).get_vocab()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     ids = tokenizer.get_added_vocab()
     return sorted(ids.keys() - known.keys(), key=ids.__getitem__)

@@ -111,7 +111,7 @@ def _ending(folder: RunFolder, recording: Recording) -> list[str]:
     try:
         failures = json.loads(folder.summary.read_text(encoding="utf-8"))["failures"]
         return [f"{failure['peer']}: {failure['text']}" for failure in failures]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return [f"{event.peer}: {', '.join(f'{k} {v}' for k, v in event.fields.items())}" for event in recording.losses]
 
 

@@ -10,7 +10,7 @@ Arguments are contiguous vectors whose sizes the caller has checked; nothing her
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 from llvmlite import ir
@@ -19,7 +19,6 @@ from numba.cpython.unsafe.numbers import trailing_zeros
 from numba.extending import intrinsic
 from numpy.typing import NDArray
 
-F = TypeVar("F", bound=Callable[..., Any])
 Floats, Bytes, Bits = NDArray[np.float32], NDArray[np.uint8], NDArray[np.int32]
 
 _GROUP = 64
@@ -27,14 +26,14 @@ _INFINITY, _MAGNITUDE = 0x7F800000, 0x7FFFFFFF
 _NIBBLE = 8
 
 
-def _kernel(function: F) -> F:
+def _kernel[F: Callable[..., Any]](function: F) -> F:
     try:
         return cast(F, njit(nogil=True, error_model="numpy", cache=True)(function))
     except RuntimeError:  # no folder for the cache is writable
         return cast(F, njit(nogil=True, error_model="numpy")(function))
 
 
-def _inlined(function: F) -> F:
+def _inlined[F: Callable[..., Any]](function: F) -> F:
     return cast(F, njit(inline="always", error_model="numpy")(function))
 
 

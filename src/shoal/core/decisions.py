@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import MISSING, asdict, fields, is_dataclass
 from functools import cache, lru_cache, partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from pydantic import TypeAdapter, ValidationError
@@ -29,9 +29,6 @@ from shoal.errors import BadMessage, Late
 
 Said = Tensor | Mapping[str, Any]
 """A contribution or a decision: a tensor, or a JSON object."""
-SaidT = TypeVar("SaidT", bound=Said)
-AnswerT = TypeVar("AnswerT", bound=Said)
-T = TypeVar("T")
 
 LONG_WAIT_S = 6 * 3600.0
 """Deadline for a live member that is planning or downloading weights. A failed member is detected much earlier, by
@@ -41,7 +38,7 @@ LARGEST_OBJECT_BYTES = 1 << 28
 _adapter = cache(TypeAdapter[Any])
 
 
-async def decide_at_leader(
+async def decide_at_leader[SaidT: Said, AnswerT: Said](
     world: World,
     peers: Sequence[Peer],
     tag: Tag,
@@ -83,7 +80,7 @@ async def decide_at_leader(
     )
 
 
-async def collect(
+async def collect[SaidT: Said](
     world: World,
     peers: Sequence[Peer],
     tag: Tag,
@@ -108,7 +105,7 @@ async def _receive(world: World, tag: Tag, source: Peer, patient: bool, within: 
     return await world.recv(tag, source=source, within=within)
 
 
-async def with_retries(receive: Callable[[], Awaitable[T]], retries: int) -> T:
+async def with_retries[T](receive: Callable[[], Awaitable[T]], retries: int) -> T:
     """Await `receive` for that many further deadlines, because the sender may itself be waiting for a late peer."""
     for _ in range(retries):
         with suppress(Late):
@@ -116,7 +113,7 @@ async def with_retries(receive: Callable[[], Awaitable[T]], retries: int) -> T:
     return await receive()
 
 
-async def all_gather(
+async def all_gather[T](
     world: World, tag: Tag, report: T, *, kind: type[T] | None = None, within: float | None = None
 ) -> dict[Peer, T]:
     """Every member's report, a dataclass like `report`. Reports arrive in timing mode too.
@@ -203,12 +200,12 @@ def unpack_object(world: World, message: Message) -> dict[str, Any]:
     return value
 
 
-def validated(peer: Peer, tag: Tag, kind: type[T], raw: object) -> T:
+def validated[T](peer: Peer, tag: Tag, kind: type[T], raw: object) -> T:
     """The JSON object `raw` from `peer`, as a `kind`."""
     return checked(peer, tag, lambda: _adapter(kind).validate_python(raw))
 
 
-def checked(peer: Peer, tag: Tag, parse: Callable[[], T]) -> T:
+def checked[T](peer: Peer, tag: Tag, parse: Callable[[], T]) -> T:
     """Call `parse`, and blame `peer` if its message cannot be parsed."""
     try:
         return parse()
@@ -226,7 +223,7 @@ def to_payload(said: Said, *, counted: bool = True) -> Payload:
     return dense(said) if counted else Payload((said,), 0)
 
 
-def read(message: Message, like: SaidT, *, ragged: bool = False) -> SaidT:
+def read[SaidT: Said](message: Message, like: SaidT, *, ragged: bool = False) -> SaidT:
     """The inverse of `to_payload`: a tensor with the shape, dtype and device of `like`, or an object if `like` is one.
 
     Args:

@@ -16,7 +16,7 @@ import hashlib
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel, ConfigDict
 from torch import Tensor
@@ -43,8 +43,6 @@ TOKENS = "data.tokens"
 PRETRAINED = "pretrained"
 _SAMPLED = 64
 _RESTORES = 3
-
-T = TypeVar("T")
 
 
 class Outline(BaseModel):
@@ -165,7 +163,7 @@ def stamp_of(job: Job) -> str | None:
     """A hash of the sizes and modification times of the data files, which moving keeps. None if some are missing."""
     try:
         stats = [path.stat() for path in _data_files(job)]
-    except (UserError, OSError):
+    except UserError, OSError:
         return None
     return hashlib.sha256(repr([(stat.st_size, stat.st_mtime_ns) for stat in stats]).encode()).hexdigest()[:16]
 
@@ -177,7 +175,7 @@ def contents_of(job: Job) -> str:
         for path in _data_files(job):
             with path.open("rb") as file:
                 digests.append(hashlib.file_digest(file, "sha256").hexdigest())
-    except (UserError, OSError):
+    except UserError, OSError:
         return ""
     return hashlib.sha256(repr(sorted(digests)).encode()).hexdigest()[:16] if digests else ""
 
@@ -234,13 +232,13 @@ def restore_model(job: Job) -> bool:
     return partial.restore(job.inputs / PRETRAINED, cache.use(job.base / job.model.pretrained))
 
 
-def with_restored_model(job: Job, read: Callable[[], T]) -> T:
+def with_restored_model[T](job: Job, read: Callable[[], T]) -> T:
     """Call `read`, which reads the base model, and again if the cache was cleared meanwhile."""
     restore_model(job)
     for _ in range(_RESTORES):
         try:
             return read()
-        except (UserError, OSError):
+        except UserError, OSError:
             if not restore_model(job):
                 raise
     return read()

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from fractions import Fraction
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from shoal.core.graph.choice import Graph, Preference
     from shoal.core.graph.operators.capture import Captured
 
-T = TypeVar("T")
 
 DTYPES = dict.fromkeys(("float32", "bfloat16", "float16", "auto"), torch.float32) | {"float64": torch.float64}
 """Dtype of parameters by ``run.precision``; the 16-bit ones mean float32 parameters under autocast."""
@@ -112,7 +111,7 @@ def outline(job: Job) -> data.Corpus:
     return inputs.OutlinedCorpus(record.outline)
 
 
-def inspect_job(job: Job, find: Callable[[LoadedJob], T]) -> T:
+def inspect_job[T](job: Job, find: Callable[[LoadedJob], T]) -> T:
     """Call `find` on the loaded job, where only shapes matter.
 
     A large model is built with fake tensors. If its code needs values, it is really built after a notice, if it fits.
@@ -123,7 +122,7 @@ def inspect_job(job: Job, find: Callable[[LoadedJob], T]) -> T:
     return inputs.with_restored_model(job, partial(_inspect, job, find))
 
 
-def _inspect(job: Job, find: Callable[[LoadedJob], T]) -> T:
+def _inspect[T](job: Job, find: Callable[[LoadedJob], T]) -> T:
     corpus = load_corpus(job)
     lazy = assembly.has_placeholders(job)
     seen = None

@@ -11,11 +11,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from shoal.errors import Notice
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -50,7 +48,7 @@ def end() -> None:
         resolution.ended = True
 
 
-def shared(key: Callable[[], str], make: Callable[[], T], *, keep: Callable[[T], bool] = lambda result: True) -> T:
+def shared[T](key: Callable[[], str], make: Callable[[], T], *, keep: Callable[[T], bool] = lambda result: True) -> T:
     """The result that an earlier call with the same key has kept, or else that of `make`.
 
     Its notices are repeated for each caller, since an earlier one may have silenced them.
@@ -74,7 +72,7 @@ def _active() -> _Resolution | None:
     return None if resolution is None or resolution.ended else resolution
 
 
-def _with_notices(make: Callable[[], T]) -> tuple[T, list[Warning | str]]:
+def _with_notices[T](make: Callable[[], T]) -> tuple[T, list[Warning | str]]:
     """The result of `make`, and its notices, which are held back unless it fails. Other warnings are shown."""
     notices: list[Warning | str] = []
     show = warnings.showwarning

@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from torch import Generator, Tensor, device
 
@@ -33,8 +33,6 @@ from shoal.utils.finite import finite as all_finite
 if TYPE_CHECKING:
     from shoal.memory import Move
 
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 Peer = str
 Key = tuple[Hashable, ...]
 Lane = Literal["compute", "update", "serve", "to_device", "to_host"]
@@ -215,13 +213,13 @@ class Owners:
     island: Mapping[Peer, int] = field(default_factory=dict)
 
 
-class Task(Protocol[T_co]):
+class Task[T](Protocol):
     """The result of `World.spawn`. Both worlds return an `asyncio.Task`."""
 
     def __await__(self) -> Any: ...
     def cancel(self) -> bool: ...
     def done(self) -> bool: ...
-    def result(self) -> T_co: ...
+    def result(self) -> T: ...
 
 
 class World(Protocol):
@@ -330,7 +328,7 @@ class World(Protocol):
         """From now on, count a silent peer as failed only after these seconds, or ``run.peer_deadline`` if longer."""
         ...
 
-    async def attempt(self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:
+    async def attempt[T](self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:
         """Run `coro`, and return its result once all tasks that it spawned have ended. The first error cancels all.
 
         When this returns or raises, none of them is running and the world can be reused. In an elastic run a member's
@@ -399,7 +397,7 @@ class World(Protocol):
         """Drop arrived messages of this kind with an older step; returns how many."""
         ...
 
-    async def run(self, fn: Callable[[], T], work: Work, *, timing: T | None = None) -> T:
+    async def run[T](self, fn: Callable[[], T], work: Work, *, timing: T | None = None) -> T:
         """Run the computation `fn` on `work.lane`. `timing` is its result where tensors have no values."""
         ...
 
@@ -410,7 +408,7 @@ class World(Protocol):
         """
         ...
 
-    def beside(self, fn: Callable[[], T], work: Work) -> Callable[[], T]:
+    def beside[T](self, fn: Callable[[], T], work: Work) -> Callable[[], T]:
         """From within a computation, start `fn` concurrently on `work.lane`, which must be another lane.
 
         In a simulation `fn` runs at once and takes no time: its cost is part of the calling computation's.
@@ -450,7 +448,7 @@ class World(Protocol):
         """
         ...
 
-    def spawn(self, coro: Coroutine[Any, Any, T], name: str) -> Task[T]:
+    def spawn[T](self, coro: Coroutine[Any, Any, T], name: str) -> Task[T]:
         """Run `coro` concurrently. If it fails, the worker fails at once."""
         ...
 

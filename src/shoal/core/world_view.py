@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from torch import Generator, Tensor, device
 
 from shoal.core.world import Key, Link, Members, Message, Payload, Peer, Tag, Task, Work, World
-
-T = TypeVar("T")
 
 
 class WorldView:
@@ -94,7 +92,7 @@ class WorldView:
     def tolerate(self, silence_s: float) -> None:
         self._world.tolerate(silence_s)
 
-    async def attempt(self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:
+    async def attempt[T](self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:
         return await self._world.attempt(coro, lasting=lasting)
 
     def undisturbed(self) -> AbstractContextManager[None]:
@@ -129,13 +127,13 @@ class WorldView:
     def discard(self, kind: str, *, before_step: int) -> int:
         return self._world.discard(kind, before_step=before_step)
 
-    async def run(self, fn: Callable[[], T], work: Work, *, timing: T | None = None) -> T:
+    async def run[T](self, fn: Callable[[], T], work: Work, *, timing: T | None = None) -> T:
         return await self._world.run(fn, work, timing=timing)
 
     def reach(self, fn: Callable[[Callable[[Hashable], None]], Any], work: Work) -> AsyncIterator[Hashable]:
         return self._world.reach(fn, work)
 
-    def beside(self, fn: Callable[[], T], work: Work) -> Callable[[], T]:
+    def beside[T](self, fn: Callable[[], T], work: Work) -> Callable[[], T]:
         return self._world.beside(fn, work)
 
     def waiter(self, task: Task[Any]) -> Callable[[], None] | None:
@@ -153,7 +151,7 @@ class WorldView:
     ) -> None:
         await self._world.collective(op, x, peers, tag, nbytes=nbytes, order=order)
 
-    def spawn(self, coro: Coroutine[Any, Any, T], name: str) -> Task[T]:
+    def spawn[T](self, coro: Coroutine[Any, Any, T], name: str) -> Task[T]:
         return self._world.spawn(coro, name)
 
     def rng(self, *key: Hashable) -> Generator:

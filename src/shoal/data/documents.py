@@ -116,7 +116,7 @@ def looks_like_text(path: Path) -> bool:
     try:
         with compressed.opened(path) as file:
             head = file.read(_HEAD)
-    except (OSError, UserError):
+    except OSError, UserError:
         return False
     codec, skip = next(_candidates(head, None))
     return len(head) > skip and not head.startswith(b"%PDF-") and _is_text(head[skip:].decode(codec, "replace"))
@@ -184,7 +184,7 @@ def checked(encoding: str | None) -> str | None:
     try:
         name = codecs.lookup(encoding).name
         sample = "ü日я".encode(name, "ignore")
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         hint = f'write one that Python knows, such as "cp1252" or "shift_jis", or "{BYTES}"'
         raise UserError("no such encoding", key=_KEY, value=encoding, hint=hint) from None
     if sample and sample.isascii():

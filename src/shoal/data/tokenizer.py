@@ -413,7 +413,7 @@ def _end_in(folder: Path) -> tuple[str, ...]:
     """The ``eos_token`` in the tokenizer configuration in `folder`, if any."""
     try:
         told = json.loads((folder / "tokenizer_config.json").read_bytes()).get("eos_token")
-    except (OSError, ValueError, AttributeError):
+    except OSError, ValueError, AttributeError:
         return ()
     token = told.get("content") if isinstance(told, dict) else told
     return (token,) if isinstance(token, str) else ()

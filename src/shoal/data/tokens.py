@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
-from typing import Any, BinaryIO, Protocol, TypeVar
+from typing import Any, BinaryIO, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,10 +24,9 @@ from shoal.utils.files import writing
 MAGIC = b"shoaltok"
 _TAIL = struct.Struct("<Q8s")
 """The footer's length and the magic word."""
-T = TypeVar("T", contravariant=True)
 
 
-class Writer(Protocol[T]):
+class Writer[T](Protocol):
     """Converts pieces of a document to ids, as a tokenizer does with bytes. `begin` and `end` frame a document."""
 
     vocab: int
@@ -66,7 +65,7 @@ def read(path: Path) -> Tokens | None:
     """Map a token file; None if it is missing, truncated or invalid."""
     try:
         return parse(np.memmap(path, np.uint8, "r"), path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 
@@ -85,7 +84,7 @@ def parse(whole: NDArray[np.uint8], path: Path) -> Tokens | None:
             return None
         footer = {key: footer[key] for key in ("digest", "largest", "about")}
         return Tokens(path=path, train=tokens[:train], held_out=tokens[train:], **footer)
-    except (ValueError, KeyError, TypeError, RecursionError, struct.error):
+    except ValueError, KeyError, TypeError, RecursionError, struct.error:
         return None
 
 
@@ -96,7 +95,7 @@ def is_intact(found: Tokens) -> bool:
     return digest.hexdigest()[:16] == found.digest
 
 
-def write(
+def write[T](
     path: Path,
     train: Iterable[Iterable[T]],
     held_out: Iterable[Iterable[T]],
@@ -121,7 +120,7 @@ def dtype_for(vocab: int) -> np.dtype[Any]:
     return np.dtype("u1" if vocab <= 1 << 8 else "<u2" if vocab <= 1 << 16 else "<u4")
 
 
-def _write_all(
+def _write_all[T](
     file: BinaryIO,
     rows: Iterable[Iterable[Iterable[T]]],
     writer: Writer[T],

@@ -278,7 +278,7 @@ def parsed(value: Any) -> Any:
     for parse in (json.loads, ast.literal_eval):
         try:
             found = parse(value)
-        except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
+        except ValueError, TypeError, SyntaxError, RecursionError, MemoryError:
             continue
         if is_too_deep(found):
             raise ValueError(f"has a value that is nested more than {MOST_DEPTH} levels deep")

@@ -15,15 +15,13 @@ import weakref
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import FIRST_COMPLETED, CancelledError, Future, wait
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
 from shoal.errors import Late, ShoalError
 from shoal.runtime.worlds.process import ProcessWorld, Program
 from shoal.utils.gpu import Event, Gpu
-
-T = TypeVar("T")
 
 CALL_ORDER_HINT = (
     "all processes must call step(), and the methods that average, save or load state, equally often and in order "
@@ -74,7 +72,7 @@ class Background:
         for finish in self.at_end:
             await finish()
 
-    def call(self, coro: Coroutine[Any, Any, T], *, at_once: bool = False) -> T:
+    def call[T](self, coro: Coroutine[Any, Any, T], *, at_once: bool = False) -> T:
         """Run `coro` on the world's loop and return its result, ready for use on the caller's CUDA stream.
 
         Args:
@@ -94,7 +92,7 @@ class Background:
         except Late as late:
             raise Late(late.peer, late.step, f"{late.why}; {CALL_ORDER_HINT}") from late
 
-    def _call(self, coro: Coroutine[Any, Any, T]) -> T:
+    def _call[T](self, coro: Coroutine[Any, Any, T]) -> T:
         if not self._over.done():
             future = asyncio.run_coroutine_threadsafe(coro, self._loop)
             both: list[Future[Any]] = [future, self._over]
@@ -145,7 +143,7 @@ class Background:
         self.soon(lambda: self._end.done() or end())
 
 
-async def _with_event(coro: Coroutine[Any, Any, T], gpu: Gpu) -> tuple[T, Event]:
+async def _with_event[T](coro: Coroutine[Any, Any, T], gpu: Gpu) -> tuple[T, Event]:
     """The result of `coro`, and an event recorded after the GPU work it queued."""
     return await coro, gpu.event()
 

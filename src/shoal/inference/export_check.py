@@ -165,7 +165,7 @@ class Checker:
             for sample in range(min(SAMPLES, len(dataset))):
                 if _positions(batches) < POSITIONS:
                     batches.append(_unpadded(dataset, sample))
-        except (UserError, OSError):
+        except UserError, OSError:
             return []
         return batches
 
@@ -198,7 +198,7 @@ class Checker:
             model = _loaded(draft, has_lean_head=self._job.model.has_lean_kernels)
             placement, _ = _placed(draft.job, lambda _: model)
             return self._mean_loss(placement, model)
-        except (Mismatch, TooLarge, MemoryError):
+        except Mismatch, TooLarge, MemoryError:
             raise
         except Exception as error:
             if _lacks_memory(error):

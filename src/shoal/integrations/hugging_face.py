@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -33,10 +33,8 @@ if TYPE_CHECKING:
 else:
     _Base = object
 
-T = TypeVar("T", bound=Trainer)
 
-
-def decentralized(trainer: type[T], **settings: Any) -> type[T]:
+def decentralized[T: Trainer](trainer: type[T], **settings: Any) -> type[T]:
     """A subclass of `trainer` that uses `shoal.DecentralizedDataParallel` instead of DDP.
 
     Evaluation, prediction, checkpoints and ``save_model`` use the mean model. It stays in the model until the next step

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from pydantic import BaseModel, Field, PrivateAttr, ValidationError, model_validator
 
@@ -35,8 +35,6 @@ from shoal.utils import imports, registry, schema, toml
 from shoal.utils.files import Source, check
 from shoal.utils.toml import KeyPath
 from shoal.utils.units import FILE, WrongValueError
-
-T = TypeVar("T", bound=BaseModel)
 
 FUSED_PASS_TOKENS = 4096
 """The least tokens of a default micro-batch under ``model.kernels = "fused"``."""
@@ -235,7 +233,7 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
             raise self.error("simulate.straggler", "no such device", hint=schema.nearest(straggler, list(peers)))
 
 
-def with_values(table: T, values: Mapping[str, Any]) -> T:
+def with_values[T: BaseModel](table: T, values: Mapping[str, Any]) -> T:
     """As `Job.with_values`, also for one of a job's tables."""
     for key, value in values.items():
         name, _, inner_key = key.partition(".")

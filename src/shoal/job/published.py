@@ -39,7 +39,7 @@ def configuration(job: Job) -> dict[str, Any]:
         return {}
     try:
         return {**json.loads((model_folder(job) / "config.json").read_bytes()), **job.model.args}
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return {}
 
 

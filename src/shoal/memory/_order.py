@@ -13,12 +13,9 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Mapping, Sequence
-from typing import Generic, TypeVar
-
-Piece = TypeVar("Piece", bound=Hashable)
 
 
-class Order(Generic[Piece]):
+class Order[Piece: Hashable]:
     """Call `begin` before a pass, `need` at every use, and then `ahead` until it returns None.
 
     `held` lists the pieces on the device, least recently used first; `most` is their peak size and `fetched` the total

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache, partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from pydantic import BaseModel
@@ -16,9 +16,6 @@ from shoal.errors import UserError
 from shoal.mixing._guard import Guard
 from shoal.mixing._protocol import Context, Traits
 from shoal.topology import Topology
-
-OptionsT = TypeVar("OptionsT", bound=BaseModel)
-T = TypeVar("T")
 
 
 def _nothing() -> Any:
@@ -92,7 +89,7 @@ class BaseMixing:
     def awaited(self, t: int) -> int:
         return t
 
-    async def compute(self, label: str, fn: Callable[[], T], nbytes: float, *, timing: T | None = None) -> T:
+    async def compute[T](self, label: str, fn: Callable[[], T], nbytes: float, *, timing: T | None = None) -> T:
         """Run `fn`, which reads and writes `nbytes`, on the ``"update"`` lane."""
         found = await self.world.run(fn, Work(label, touched_bytes=float(nbytes), lane="update"), timing=timing)
         self.guard.flush()
@@ -108,7 +105,7 @@ class BaseMixing:
         others = [peer for peer in sorted(sources) if peer != self.world.me]
         return {peer: await self.world.recv(tag, source=peer) for peer in others}, sends
 
-    async def step(
+    async def step[T](
         self,
         block: Block,
         *,
@@ -159,7 +156,7 @@ class BaseMixing:
         await self.world.run(step_all, Work("update", touched_bytes=sum(b.update_bytes for b in blocks), lane="update"))
 
 
-def _step(block: Block, base: Tensor | Callable[[], Tensor] | None, scale: float, then: Callable[[], T]) -> T:
+def _step[T](block: Block, base: Tensor | Callable[[], Tensor] | None, scale: float, then: Callable[[], T]) -> T:
     with torch.no_grad():
         block.step(base() if callable(base) else base, scale)
         return then()
@@ -176,6 +173,6 @@ def topology_of(context: Context) -> Topology:
     return context.topology
 
 
-def options_of(context: Context, kind: type[OptionsT]) -> OptionsT:
+def options_of[OptionsT: BaseModel](context: Context, kind: type[OptionsT]) -> OptionsT:
     """The context's options if they are a `kind`, else the defaults."""
     return context.options if isinstance(context.options, kind) else kind()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -14,8 +14,6 @@ from shoal.errors import UserError
 from shoal.models.swapping import swap
 from shoal.utils import placeholders
 from shoal.utils.transformers_private import model_classes
-
-T = TypeVar("T")
 
 TEXT_CLASSIFIER = "classification"
 IMAGE_CLASSIFIER = "image-classification"
@@ -63,7 +61,7 @@ def set_labels(config: Any, labels: Sequence[str], pad: int | None) -> bool:
     return known
 
 
-def without_head(sources: Mapping[str, T], made: Any) -> dict[str, T]:
+def without_head[T](sources: Mapping[str, T], made: Any) -> dict[str, T]:
     """The saved tensors of the backbone of the class `made`. A model that was saved without a head has no others."""
     return {name: s for name, s in sources.items() if name.startswith(f"{made.base_model_prefix}.")} or dict(sources)
 

@@ -67,7 +67,7 @@ def manifest_in(folder: Path) -> Manifest | None:
     """
     try:
         return Manifest.model_validate_json((folder / MANIFEST).read_bytes())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except ValueError as error:
         raise UserError("damaged", file=str(folder / MANIFEST), hint="delete its folder and join again") from error
@@ -118,7 +118,7 @@ class Copy:
         path = hub.cached_file(self._origin.name, self._origin.commit, name)
         return path if path is not None and Artifact.of(path) == artifact else None
 
-    def read_from_hub(self, name: str, numbers: range) -> Generator[bytes, None, None]:
+    def read_from_hub(self, name: str, numbers: range) -> Generator[bytes]:
         """These pieces of a file, verified, from one request; this blocks.
 
         Raises:

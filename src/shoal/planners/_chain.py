@@ -12,7 +12,7 @@ from shoal.core.graph import Op, OpGraph
 from shoal.core.graph.opgraph import ITEM_BYTES, Cost, Passes
 from shoal.core.plan import Work
 from shoal.planners._protocol import Problem
-from shoal.planners._stage_memory import Bytes, StageBytes
+from shoal.planners._stage_memory import StageBytes
 
 FLOATS = frozenset({"float64", "float32", "float16", "bfloat16"})
 
@@ -187,7 +187,9 @@ class Chain:
 
         return replace(of(self.plain), by_block=self.checkpointed and of(self.checkpointed))
 
-    def _kept(self, take: Take, held: _Activations, largest: Bytes, peak: Bytes) -> StageBytes[Bytes]:
+    def _kept[Bytes: (float, np.ndarray)](
+        self, take: Take, held: _Activations, largest: Bytes, peak: Bytes
+    ) -> StageBytes[Bytes]:
         sums = (held.saved_sums, held.fixed_sums, self.sums["deferred_bytes"])
         saved, fixed, deferred, peak = map(self.padded, (*map(take, sums), peak))
         if cache_bytes := self.problem.overhead.cache_bytes:  # adapters are spread over the blocks as the cache is

@@ -13,7 +13,7 @@ per parameter."""
 
 def ring_links(wires: LinkCosts, ring: Sequence[str]) -> list[LinkCost]:
     """The link from each device of `ring` to the next."""
-    return [*map(wires.way, ring, (*ring[1:], ring[0]))] if len(ring) > 1 else []
+    return [*map(wires.way, ring, (*ring[1:], ring[0]), strict=True)] if len(ring) > 1 else []
 
 
 def per_byte_s(wires: LinkCosts, ring: Sequence[str]) -> float:

@@ -8,19 +8,17 @@ pipeline replicas (`shoal.planners._search`) and pools of devices (`shoal.planne
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from shoal.errors import UserError
 from shoal.planners._baseline import checked
 from shoal.planners._protocol import Draft, Problem, Score
 
-S = TypeVar("S", bound=Hashable)
-
 Cost = tuple[float, float]
 """(missing bytes of memory, step seconds), compared in that order."""
 
 
-class Space(Protocol[S]):
+class Space[S: Hashable](Protocol):
     """A representation of candidates, with its cost model and local search."""
 
     problem: Problem
@@ -38,7 +36,7 @@ class Space(Protocol[S]):
         ...
 
 
-def best_plan(
+def best_plan[S: Hashable](
     space: Space[S],
     candidates: Iterable[S],
     score: Callable[[Draft], Score],
@@ -63,7 +61,7 @@ def best_plan(
     return fastest(space.problem, space.finalists([*improved, *more]), score, enough)
 
 
-def descend(
+def descend[S: Hashable](
     state: S, cost: Callable[[S], Cost], moves: Callable[[S], Iterable[Callable[[S], S | None]]], budget: int
 ) -> S:
     """First-improvement local search, until no move lowers the cost or `budget` moves were tried."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from shoal.core.graph.opgraph import LinearMap
 from shoal.core.plan import BlockSpec, Route
@@ -19,7 +18,6 @@ from shoal.planners._estimate import Estimator
 from shoal.planners._exchange import holders, multiplying_s
 from shoal.planners._protocol import Draft
 
-T = TypeVar("T", bound=Hashable)
 TICKS = 1e12
 """Ticks per second: the minimum cut is exact only with integer capacities."""
 
@@ -38,7 +36,9 @@ def with_factors(estimator: Estimator, draft: Draft) -> Draft:
     return replace(draft, factors=tuple(worth(gains, costs, {one: [one.input] for one in gains})))
 
 
-def worth(gains: Mapping[T, float], costs: Mapping[Hashable, float], needs: Mapping[T, Sequence[Hashable]]) -> list[T]:
+def worth[T: Hashable](
+    gains: Mapping[T, float], costs: Mapping[Hashable, float], needs: Mapping[T, Sequence[Hashable]]
+) -> list[T]:
     """The subset of `gains` that maximises total gain minus the cost of its `needs`, each paid once."""
     if not gains:
         return []

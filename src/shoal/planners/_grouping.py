@@ -6,14 +6,10 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from heapq import heapreplace
 from itertools import pairwise
-from typing import TypeVar
 
 from shoal.cluster import Cluster
 from shoal.errors import UserError
 from shoal.planners._protocol import Problem
-
-T = TypeVar("T", str, tuple[str, ...])
-"""A device or a tensor-parallel group."""
 
 SLOWER_THAN = (0.0, 0.1, 0.3, 0.6)
 """Thresholds to try: devices slower than this fraction of the fastest are left out."""
@@ -64,7 +60,7 @@ def counts(devices: int, islands: int, batch: int) -> list[int]:
     return sorted(count for count in tried if 1 <= count <= most)
 
 
-def groupings(
+def groupings[T: (str, tuple[str, ...])](
     members: Sequence[T], routes: int, island: Callable[[T], int], speed: Callable[[T], float]
 ) -> Iterator[tuple[tuple[T, ...], ...]]:
     """Split `members` into `routes` groups of nearly equal speed, each in path order.
@@ -83,7 +79,9 @@ def groupings(
             yield across
 
 
-def _along(members: Sequence[T], routes: int, speed: Callable[[T], float]) -> tuple[tuple[T, ...], ...]:
+def _along[T: (str, tuple[str, ...])](
+    members: Sequence[T], routes: int, speed: Callable[[T], float]
+) -> tuple[tuple[T, ...], ...]:
     """Contiguous groups, cut where the cumulative speed is nearest to an equal share."""
     sums = [0.0]
     for member in members:
@@ -98,7 +96,7 @@ def _along(members: Sequence[T], routes: int, speed: Callable[[T], float]) -> tu
     return tuple(tuple(members[a:b]) for a, b in pairwise(bounds))
 
 
-def _across(
+def _across[T: (str, tuple[str, ...])](
     members: Sequence[T], routes: int, island: Callable[[T], int], speed: Callable[[T], float]
 ) -> tuple[tuple[T, ...], ...]:
     """Deal out each island's members, fastest first, to the group that is slowest so far."""

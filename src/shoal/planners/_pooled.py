@@ -94,7 +94,7 @@ class Pooling:
         """Devices with several stages use ``ministages``, or the job's schedule if that helps to fit into memory."""
         layers, shares = self._stages(pooled)
         found = ways(self.problem.cluster, shares)
-        routes = tuple((share, tuple(map(Stage, way, layers))) for way, share in found.items())
+        routes = tuple((share, tuple(map(Stage, way, layers, strict=False))) for way, share in found.items())
         draft = self._finish(Draft(routes=routes, micro=self.micro))
         drafts = [draft]
         if sum(map(len, pooled.pools)) > len({name for pool in pooled.pools for name in pool}):

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, reduce
-from typing import Generic, TypeVar
 
 import numpy as np
 
@@ -19,11 +18,9 @@ from shoal.schedule import Action, Stages
 from shoal.schedule._stages import After, waits
 from shoal.utils import registry
 
-Bytes = TypeVar("Bytes", float, np.ndarray)
-
 
 @dataclass(frozen=True, slots=True)
-class StageBytes(Generic[Bytes]):
+class StageBytes[Bytes: (float, np.ndarray)]:
     """The memory of one stage, or of every layer range at once, in bytes.
 
     Args:
@@ -120,7 +117,7 @@ def _outermost(pairs: Collection[tuple[int, int]]) -> tuple[tuple[int, int], ...
     return tuple(sorted((a, b) for a, b in pairs if not any(c >= a and d >= b for c, d in pairs if (c, d) != (a, b))))
 
 
-def most(
+def most[Bytes: (float, np.ndarray)](
     kept: StageBytes[Bytes],
     inputs: Bytes,
     borders: Bytes,

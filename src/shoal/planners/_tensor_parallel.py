@@ -29,7 +29,7 @@ from shoal.core.graph.opgraph import ITEM_BYTES, Passes
 from shoal.planners._chain import Chain, Take, running, trainable_bytes
 from shoal.planners._links import LinkCost, LinkCosts, busy_seconds
 from shoal.planners._partition import apportion
-from shoal.planners._stage_memory import Bytes, StageBytes
+from shoal.planners._stage_memory import StageBytes
 
 Team = tuple[str, ...]
 """A tensor-parallel group: device names, the leader first."""
@@ -116,7 +116,9 @@ class Teams:
             for at, name in enumerate(team)
         )
 
-    def kept(self, team: Team, take: Take, whole: StageBytes[Bytes]) -> list[StageBytes[Bytes]]:
+    def kept[Bytes: (float, np.ndarray)](
+        self, team: Team, take: Take, whole: StageBytes[Bytes]
+    ) -> list[StageBytes[Bytes]]:
         """Each member's memory for layers that would take `whole` on a single device."""
         found, divided = [], {name: self._sum(name, take) for name in ("state", "saved", "fixed", "deferred")}
         for at, share in enumerate(self._shares(team)):
@@ -147,7 +149,7 @@ class Teams:
             trained = self.chain.total(sums["trained"], layers)
             ends = [self._ends(team, units) for team in teams]
             for first, last in pairwise(sorted({0}.union(*ends))) if trained else ():
-                holders = tuple(map(getitem, teams, map(bisect_right, ends, repeat(first))))
+                holders = tuple(map(getitem, teams, map(bisect_right, ends, repeat(first)), strict=False))
                 yield holders, trained * (last - first) / units
             left -= trained
         if left > 0.0:

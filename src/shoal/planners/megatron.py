@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, pairwise
-from typing import TypeVar
 
 from pydantic import Field
 
@@ -29,7 +28,6 @@ from shoal.utils import registry
 most_devices = 64
 """Larger clusters take more than ten seconds."""
 
-T = TypeVar("T")
 JUDGED = 4
 """The number of candidates that the caller's `score` evaluates."""
 
@@ -86,7 +84,7 @@ def _equal(total: int, parts: int) -> list[int]:
     return list(split(total, [str(n) for n in range(parts)]).values())
 
 
-def _by(size: int, members: Sequence[T]) -> list[tuple[T, ...]]:
+def _by[T](size: int, members: Sequence[T]) -> list[tuple[T, ...]]:
     """`members` in tuples of `size`, dropping the remainder."""
     return [tuple(members[n : n + size]) for n in range(0, len(members) - size + 1, size)]
 

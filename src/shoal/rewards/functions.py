@@ -84,7 +84,7 @@ class RewardFunctions:
             process.stdin.write(json.dumps({**request, "deadline_s": deadline_s}).encode() + b"\n")
             process.stdin.flush()
             reply = json.loads(process.stdout.readline())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             reply = None
         finally:
             timer.cancel()

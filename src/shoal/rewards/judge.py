@@ -31,7 +31,7 @@ def is_json(text: str) -> bool:
 
     try:
         return isinstance(json.loads(text, parse_constant=refuse), dict | list)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 

@@ -133,7 +133,7 @@ def _log(*values: object, **named: object) -> None:
 def _checked(result: Any, call: Call) -> dict[str, Any]:
     try:
         rewards = [None if value is None else float(value) for value in result]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return {"problem": f"returned {result!r:.60} instead of a list of numbers"}
     if len(rewards) != len(call.texts):
         return {"problem": f"returned a list of {len(rewards)} instead of {len(call.texts)}, one for each answer"}

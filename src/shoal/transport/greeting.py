@@ -78,7 +78,7 @@ async def _hear(sock: socket.socket) -> dict[str, Any]:
         raise NoGreeting("the remote end is not a Shoal peer")
     try:
         fields = json.loads(await _exactly(sock, length))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         fields = None
     if not isinstance(fields, dict):
         raise NoGreeting("the remote end is not a Shoal peer")

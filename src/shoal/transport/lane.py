@@ -7,12 +7,10 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-class Job(Generic[T]):
+class Job[T]:
     """A function and the future of its result. The thread and `withdraw` race for `claim`; the winner owns the job."""
 
     __slots__ = ("claim", "done", "fn")
@@ -64,14 +62,14 @@ class Lane:
         """Whether no job is running or queued."""
         return not self._open
 
-    def job(self, fn: Callable[[], T]) -> Job[T]:
+    def job[T](self, fn: Callable[[], T]) -> Job[T]:
         """Queue `fn` behind all earlier jobs."""
         job = Job(fn, self._loop.create_future())
         self._open.add(job)
         self._jobs.put(job)
         return job
 
-    def submit(self, fn: Callable[[], T]) -> asyncio.Future[T]:
+    def submit[T](self, fn: Callable[[], T]) -> asyncio.Future[T]:
         """Like `job`, for callers that need not wait for the function when they are cancelled."""
         return self.job(fn).done
 

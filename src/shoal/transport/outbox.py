@@ -5,15 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import count
-from typing import Generic, TypeVar
 
 from shoal.core.world import Peer
 from shoal.errors import PeerLost
 
-P = TypeVar("P")  # what a transport writes: the packed parts of a frame
 
-
-class _Entry(Generic[P]):
+class _Entry[P]:
     """A queued frame. `done` resolves to None once it is sent, or to the reason for the failure."""
 
     __slots__ = ("done", "parts", "started", "withdrawn")
@@ -23,7 +20,7 @@ class _Entry(Generic[P]):
         self.done: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
 
 
-class Outbox(Generic[P]):
+class Outbox[P]:
     """A priority queue with a single writer.
 
     Args:

@@ -12,7 +12,6 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from itertools import accumulate, count
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -20,8 +19,6 @@ from torch import Tensor
 from shoal.core.world import Peer
 from shoal.transport.lane import Lane
 from shoal.utils.gpu import Event, Gpu, device_for
-
-T = TypeVar("T")
 
 AHEAD = 2
 """Messages per peer that are staged in host memory at a time: the one being sent, and the next. The others stay on the
@@ -55,7 +52,7 @@ class Staging:
             tensors = [tensor.detach().resolve_conj().resolve_neg() for tensor in tensors]  # not left to the copy
             places = layout(tensors)
             buffer = self._buffers.take(places[-1])
-            copies = tuple(map(_view, tensors, [buffer[start:] for start in places]))
+            copies = tuple(map(_view, tensors, [buffer[start:] for start in places], strict=False))
             event = self._gpu.copy(list(zip(tensors, copies, strict=True)), self._out)
             try:
                 await self._leaving.job(event.synchronize).result()

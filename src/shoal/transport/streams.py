@@ -94,7 +94,7 @@ class _Connection:
         """Write without blocking and return the remainder: `parts` itself if nothing was written."""
         try:
             sent = system.send_parts(self._sock, parts[:_PIECES])
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return parts
         whole = 0
         while whole < len(parts) and sent >= len(parts[whole]):

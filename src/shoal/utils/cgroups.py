@@ -76,7 +76,7 @@ def free_memory_bytes() -> float:
     try:
         own = psutil.Process().memory_info()
         free = float(psutil.virtual_memory().available)
-    except (OSError, psutil.Error):  # a sandbox hides /proc
+    except OSError, psutil.Error:  # a sandbox hides /proc
         return memory_bytes()
     if (limit := grant().memory_bytes) is not None:
         free = min(free, limit - _anonymous_bytes())

@@ -5,18 +5,16 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
-
-M = TypeVar("M", bound=nn.Module)
 
 _OF_MODULES = frozenset(vars(nn.Module()))
 """Attributes that every module has."""
 
 
-def deep_copy(model: M, memo: Mapping[int, Any] | None = None) -> M:
+def deep_copy[M: nn.Module](model: M, memo: Mapping[int, Any] | None = None) -> M:
     """``copy.deepcopy(model, memo)`` that shares uncopyable attributes (a lock, an open file, a generator)."""
     memo = memo or {}
     try:

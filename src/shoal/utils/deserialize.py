@@ -10,12 +10,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import is_dataclass
 from functools import cache
 from types import UnionType
-from typing import Any, TypeVar, Union, get_args, get_origin, get_type_hints
-
-T = TypeVar("T")
+from typing import Any, Union, get_args, get_origin, get_type_hints
 
 
-def rebuilt(kind: type[T], raw: Mapping[str, Any]) -> T:
+def rebuilt[T](kind: type[T], raw: Mapping[str, Any]) -> T:
     """Build a `kind` from `raw`. Nested dataclasses and tuples follow the type hints; other values are unchanged.
 
     Raises:

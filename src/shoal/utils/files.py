@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from pydantic import BaseModel, ValidationError
 
@@ -28,8 +28,6 @@ from shoal.utils import limits, schema
 from shoal.utils.system import IS_WINDOWS, rename, sync
 from shoal.utils.toml import KeyPath, dotted, inline, is_table, key_path, positions, too_deep
 from shoal.utils.units import FILE, WrongValueError
-
-M = TypeVar("M", bound=BaseModel)
 
 SHOWN_PROBLEMS = 10
 """The problems of a file that an error describes. It counts the others."""
@@ -111,7 +109,7 @@ class Source:
         flags = {_override(raw, text): f"--set {text}" for text in overrides}
         return cls(file=file, raw=raw, lines=positions(text), flags=flags)
 
-    def validate(self, model: type[M]) -> M:
+    def validate[M: BaseModel](self, model: type[M]) -> M:
         """The content as a `model`.
 
         Raises:
@@ -152,7 +150,7 @@ class Source:
         for part in path:
             try:
                 value = value[part]
-            except (KeyError, IndexError, TypeError):
+            except KeyError, IndexError, TypeError:
                 return None
         return value
 

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import Any, TypeVar
+from typing import Any
 
 from shoal.utils.imports import module_command
 
@@ -28,7 +28,6 @@ REMEMBERED = 4096
 _TOO_SLOW = 3
 """An exit status."""
 
-T = TypeVar("T")
 _passed = set[bytes]()
 _starting = threading.Lock()
 
@@ -83,7 +82,7 @@ def _compile(vocabulary: Any, grammar: str) -> Any:
     return matcher
 
 
-def _started(work: Callable[[], T], stack_bytes: int) -> Future[T]:
+def _started[T](work: Callable[[], T], stack_bytes: int) -> Future[T]:
     """`work` in a new thread. The usual size of a stack differs between systems."""
     executor = ThreadPoolExecutor(1, "grammar")
     with _starting:

@@ -21,7 +21,7 @@ from functools import cache, partial
 from http import HTTPStatus
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from shoal.errors import Notice, UserError
 from shoal.utils import pieces
@@ -71,7 +71,6 @@ _COMMIT = re.compile(r"[0-9a-f]{40}")
 
 Want = Literal["tokenizer", "config", "weights", "adapter"]
 """Each includes the files of those before it that the repository has; an adapter comes with its tokenizer alone."""
-T = TypeVar("T")
 
 
 def is_name(name: str, base: Path) -> bool:
@@ -107,7 +106,7 @@ def _shards(listed: Path) -> list[str]:
         names = sorted({*json.loads(listed.read_bytes())["weight_map"].values()})
         if all(Path(name).name == name for name in names):
             return names
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except ValueError, LookupError, TypeError, AttributeError:
         pass
     raise ValueError(f"{listed.name} is not a list of the shards beside it")
 
@@ -169,7 +168,7 @@ def cached_file(name: str, commit: str, file: str) -> Path | None:
     """Where the Hugging Face cache has this file of a repository. Does not use the network."""
     try:
         found = library().try_to_load_from_cache(name, file, revision=commit)
-    except (UserError, ValueError):
+    except UserError, ValueError:
         return None
     return Path(found) if isinstance(found, str) else None
 
@@ -336,7 +335,7 @@ class Transfer:
 
         return Bar
 
-    def watched(self, items: Iterable[T]) -> Iterator[T]:
+    def watched[T](self, items: Iterable[T]) -> Iterator[T]:
         """`items`, each of which counts as progress. They end with an error once the request is abandoned."""
         for item in items:
             if self._abandoned.is_set():
@@ -357,7 +356,7 @@ class Transfer:
                 self._written = written
                 self._active = time.monotonic()
 
-    def run(self, request: Callable[[], T], deadline_s: float, *, retries: bool = False) -> T:
+    def run[T](self, request: Callable[[], T], deadline_s: float, *, retries: bool = False) -> T:
         """Run `request` in a thread. Raises `TimeoutError` after `deadline_s` without progress.
 
         Args:

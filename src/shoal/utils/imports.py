@@ -196,7 +196,7 @@ def _import_file(file: Path) -> ModuleType:
 def _parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
     try:
         return inspect.signature(function).parameters
-    except (TypeError, ValueError):  # some callables written in C have no signature
+    except TypeError, ValueError:  # some callables written in C have no signature
         return {}
 
 

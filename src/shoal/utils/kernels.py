@@ -154,7 +154,7 @@ def import_bitsandbytes() -> bool:
     logger.setLevel(logging.ERROR)  # it would advise installing the downloader
     try:
         import bitsandbytes  # noqa: F401 - it registers its operators  # pyright: ignore[reportMissingImports]
-    except (ImportError, RuntimeError, OSError):
+    except ImportError, RuntimeError, OSError:
         return False
     finally:
         logger.setLevel(level)

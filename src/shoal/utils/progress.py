@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TypeVar
 
-T = TypeVar("T")
 Tell = Callable[[int, int, str], None]
 """The progress callback ``tell(done, total, what)``. A total of 0 shows no counter."""
 EVERY = 500
@@ -60,7 +58,7 @@ def followed(title: str, show: Callable[[str], None]) -> Iterator[Tell]:
         yield tell
 
 
-def counted(items: Iterable[T], activity: str, total: int | None = None) -> Iterator[T]:
+def counted[T](items: Iterable[T], activity: str, total: int | None = None) -> Iterator[T]:
     """`items`, while their count is shown as in "tokenising records: 1,500 of 20,000"."""
     show = _show.get()
     of_total = "" if total is None else f" of {total:,}"

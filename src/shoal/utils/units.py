@@ -17,13 +17,11 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from pydantic import BeforeValidator, PlainSerializer, SerializationInfo, ValidationInfo
 
 from shoal.errors import UserError
-
-T = TypeVar("T")
 
 FILE = "file"
 """Pydantic context, for validation and serialization, in which quantities are text with units; else plain numbers."""
@@ -340,7 +338,7 @@ PricePerHour = Annotated[float, PRICE_PER_HOUR, _reads(PRICE_PER_HOUR), _writes(
 PricePerByte = Annotated[float, PRICE_PER_BYTE, _reads(PRICE_PER_BYTE), _writes(PRICE_PER_BYTE)]
 
 
-def parse_option(flag: str, text: str, parse: Callable[[str], T]) -> T:
+def parse_option[T](flag: str, text: str, parse: Callable[[str], T]) -> T:
     """Parse the value of `flag`, such as a quantity with its unit.
 
     Raises:

@@ -8,7 +8,6 @@ import math
 import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 import pytest
 import torch
@@ -47,10 +46,9 @@ def assert_same(model: nn.Module, plain: nn.Module) -> None:
         assert torch.equal(p, q), f"{name}: {(p - q).abs().max()}"
 
 
-Model = TypeVar("Model", bound=nn.Module)
-
-
-def pair_of(model: Model, factory: Factory, bucket_bytes: int) -> tuple[Model, list[Block], Watch, Callable[..., None]]:
+def pair_of[Model: nn.Module](
+    model: Model, factory: Factory, bucket_bytes: int
+) -> tuple[Model, list[Block], Watch, Callable[..., None]]:
     """`model` in blocks, and how to train it in the ordinary way."""
     plain = copy.deepcopy(model)
     blocks = blocks_of(model, factory, bucket_bytes=bucket_bytes)

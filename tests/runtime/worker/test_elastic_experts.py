@@ -54,7 +54,7 @@ def train(
         own_folder = None if folder is None else RunFolder(folder / world.me).make()
         try:
             ended.append(await work(world, job, plan, folder=own_folder, tell=reports.append, **more))
-        except (PeerLost, UserError):
+        except PeerLost, UserError:
             if any(outcome.step == job.run.steps for outcome in ended):
                 return None  # it came when the others were done
             raise

@@ -148,7 +148,7 @@ class Launch:
                 if not member.pipe.poll(PATIENCE):
                     raise TimeoutError(f"{peer!r} has not ended within {PATIENCE:g} s")
                 endings[peer] = pickle.loads(member.pipe.recv_bytes())
-            except (EOFError, ConnectionError):
+            except EOFError, ConnectionError:
                 self._crowd.replace(member)
             except TimeoutError:
                 self._crowd.close()
@@ -205,7 +205,7 @@ def _serve(pipe: Connection) -> None:
     while True:
         try:
             job = pickle.loads(pipe.recv_bytes())
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return
         if job is None:
             return

@@ -7,7 +7,7 @@ import os
 import socket
 from collections.abc import Coroutine, Iterable, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -19,11 +19,10 @@ from shoal.transport.engines import HashStore
 
 pytestmark = pytest.mark.system
 
-T = TypeVar("T")
 PATIENCE = 90.0  # torch's store looks up names backwards, which takes long where the name service is poor
 
 
-def run(test: Coroutine[Any, Any, T]) -> T:
+def run[T](test: Coroutine[Any, Any, T]) -> T:
     async def bounded() -> T:
         async with asyncio.timeout(PATIENCE):
             return await test

@@ -49,7 +49,7 @@ def test_ring_sum_adds_in_ring_order(n: int, dtype: torch.dtype) -> None:
         tensors = parts(n, numel, dtype)
         kept = [tensor.clone() for tensor in tensors]
         assert torch.equal(ring_sum(tensors), one_by_one(tensors))
-        assert all(map(torch.equal, tensors, kept))
+        assert all(map(torch.equal, tensors, kept, strict=True))
 
 
 def test_ring_sum_keeps_the_shape_and_ignores_strides() -> None:

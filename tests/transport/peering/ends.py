@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -16,12 +16,11 @@ from shoal.transport.peering import Admitted, Refused, engine, handshake
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.endpoint import Endpoint
 
-T = TypeVar("T")
 PATIENCE = 60.0
 WORD = b"open sesame"
 
 
-def run(test: Coroutine[Any, Any, T]) -> T:
+def run[T](test: Coroutine[Any, Any, T]) -> T:
     """Run a test with a bound on its time."""
 
     async def bounded() -> T:
@@ -31,7 +30,7 @@ def run(test: Coroutine[Any, Any, T]) -> T:
     return asyncio.run(bounded())
 
 
-async def until(found: Callable[[], T]) -> T:
+async def until[T](found: Callable[[], T]) -> T:
     """What `found` finds, once that is something."""
     while True:
         if it := found():

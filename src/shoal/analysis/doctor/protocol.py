@@ -6,7 +6,7 @@ import asyncio
 import json
 import sys
 from collections.abc import Awaitable
-from typing import Any, TypeVar
+from typing import Any
 
 from shoal.utils import system
 
@@ -16,8 +16,6 @@ CHUNK = 1 << 14
 STEADY = 6 * CHUNK
 """From this many bytes on, a rate excludes the wait for the first chunk."""
 _UNSENT = 1 << 14
-
-T = TypeVar("T")
 
 
 class PathError(Exception):
@@ -64,7 +62,7 @@ async def receive_line(reader: asyncio.StreamReader, within: float) -> dict[str,
         raise PathError("speaks another protocol: its line does not end") from None
     try:
         told = json.loads(line) if len(line) <= LINE_LIMIT else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         told = None
     if not isinstance(told, dict):
         raise PathError(f"speaks another protocol: {_quoted(line)}")
@@ -140,7 +138,7 @@ async def _exactly(reader: asyncio.StreamReader, size: int) -> bytes:
         raise PathError("hung up in the middle of a message") from None
 
 
-async def _with_timeout(doing: Awaitable[T], within: float) -> T:
+async def _with_timeout[T](doing: Awaitable[T], within: float) -> T:
     try:
         async with asyncio.timeout(within):
             return await doing

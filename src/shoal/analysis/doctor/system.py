@@ -157,6 +157,6 @@ def try_lab(program: Sequence[str] = (sys.executable, "-P", "-c", _TRIAL)) -> La
     try:
         told = json.loads(done.stdout)
         return Lab(**{key: told[key] for key in ("problem", "hint", "as_user") if key in told})
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         said = done.stderr.strip().splitlines() or [f"its trial ended with {done.returncode}"]
         return Lab(said[-1])

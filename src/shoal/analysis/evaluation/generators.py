@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from itertools import islice
-from typing import TypeVar
 
 from shoal.analysis.evaluation.judging import answer_scores, reward_scores
 from shoal.analysis.evaluation.metrics import Score
@@ -39,7 +38,6 @@ EXTRA_TOKENS = 16
 LOOP_TOKENS = 16
 LOOPS = 3
 """An answer is stuck if it has written its last `LOOP_TOKENS` this often."""
-T = TypeVar("T")
 Scores = dict[str, dict[str, Score]]
 Tell = Callable[[int, int, str], None]
 
@@ -223,7 +221,7 @@ def _cut_off(model: str, answers: Sequence[_Answer]) -> list[str]:
     return [f"cut off {cause}: {plural(n, 'answer')} of the {model} model" for cause, n in counts.items() if n]
 
 
-def _counted(items: Sequence[T], activity: str, tell: Tell) -> Iterator[T]:
+def _counted[T](items: Sequence[T], activity: str, tell: Tell) -> Iterator[T]:
     for done, item in enumerate(items):
         tell(done, len(items), activity)
         yield item

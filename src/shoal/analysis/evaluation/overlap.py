@@ -36,7 +36,7 @@ def count_overlap(job: Job, dataset: Any, indices: Sequence[int], tell: Tell) ->
             if not index % _REPORTED_EVERY:
                 tell(index, total, "training samples compared")
             unseen.discard(each)
-    except (UserError, OSError):
+    except UserError, OSError:
         return None
     return sum(each not in unseen for each in inputs)
 

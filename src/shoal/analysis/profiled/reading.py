@@ -74,7 +74,7 @@ def timed_events(path: Path) -> Iterator[Timed]:
             continue
         try:
             start, seconds = float(event["ts"]) / 1e6, float(event.get("dur", 0.0)) / 1e6
-        except (KeyError, TypeError, ValueError, OverflowError):
+        except KeyError, TypeError, ValueError, OverflowError:
             continue
         if seconds >= 0 and math.isfinite(start + seconds):
             category, name, process, thread = (str(event.get(key, "")) for key in ("cat", "name", "pid", "tid"))
@@ -109,7 +109,7 @@ def _begins_like_one(path: Path) -> bool:
     try:
         with _open(path) as file:
             head = file.read(PIECE).lstrip()
-    except (OSError, EOFError, zlib.error):
+    except OSError, EOFError, zlib.error:
         return True  # so that reading it names the problem, instead of a rank being left out
     return bool('"ph"' in head[:2000] if _BARE_LIST.match(head) else head.startswith("{") and _LIST.search(head))
 

@@ -146,5 +146,5 @@ def _step_of(line: bytes) -> float:
     """The step of a line; infinite for a torn line, so that it is dropped."""
     try:
         return json.loads(line)["step"]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return float("inf")

@@ -50,7 +50,7 @@ def examples_in(fields: Fields) -> dict[str, tuple[str, str]]:
             str(each["prompt"]): (str(each["answer"]), "–" if each["score"] is None else f"{each['score']:.3g}")
             for each in fields.get("examples", ())
         }
-    except (LookupError, TypeError, ValueError):  # another member may have reported them
+    except LookupError, TypeError, ValueError:  # another member may have reported them
         return {}
 
 

@@ -135,7 +135,7 @@ class LauncherProcess:
             if connection is None or self._is_disconnected or not connection.poll():
                 return None
             order = Order(**json.loads(connection.recv_bytes()))
-        except (OSError, EOFError):
+        except OSError, EOFError:
             self._is_disconnected = True
             return None
         if order.members > 1:
@@ -193,7 +193,7 @@ class LauncherProcess:
             saved = newest(folder.checkpoints, None)
             exported = export(read(folder).job, saved, self._folder.root / "model")
             return saved.step, load_file(exported.path)["weights"]
-        except (ShoalError, OSError):
+        except ShoalError, OSError:
             return None
 
     def end_run(self) -> None:

@@ -54,5 +54,5 @@ def _decode(encoded: bytes) -> Report | None:
     head, _, tensors = encoded.partition(b"\n")
     try:
         return Report(Head.model_validate_json(head), load(tensors) if tensors else {})
-    except (ValueError, KeyError, RuntimeError, SafetensorError):
+    except ValueError, KeyError, RuntimeError, SafetensorError:
         return None

@@ -103,7 +103,7 @@ class Curve(_Table):
     def seconds(self, at: Sizes) -> tuple[float, float] | None:
         """(forward, backward) seconds on the measured device; None outside the measured range."""
         for call in self.calls:
-            if all(map(math.isclose, call.sizes, at)):
+            if all(map(math.isclose, call.sizes, at, strict=False)):
                 return call.forward_s, call.backward_s
         if not self.covers(at):
             return None

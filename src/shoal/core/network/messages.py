@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from typing import Generic, TypeVar
 
 from shoal.cluster import Cluster
 from shoal.core.network.interface import Watcher
@@ -19,10 +18,8 @@ QUEUE_S = 0.2
 SHORTEST = 64
 """The minimum capacity of a queue, in packets."""
 
-C = TypeVar("C")
 
-
-class MessageNetwork(ABC, Generic[C]):
+class MessageNetwork[C](ABC):
     """A `Network` with a connection `C` from each device to each other one.
 
     Args:

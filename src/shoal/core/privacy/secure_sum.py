@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -16,7 +16,6 @@ from shoal.core.privacy.secagg import Client, Keys, Server, Sum, TooFewClients
 from shoal.core.world import Message, Payload, Peer, Tag, Work, World, dense
 from shoal.errors import BadMessage, Late, PeerLost
 
-T = TypeVar("T")
 Request = dict[str, Any]
 
 EXCHANGES = ("keys", "shares", "vector", "reveal")
@@ -184,7 +183,7 @@ class _ServerSide:
                 )
         self._waiting = set(requests)
 
-    async def _exchange(
+    async def _exchange[T](
         self, requests: Mapping[Peer, Request], parse: Callable[[Message], Awaitable[T]]
     ) -> dict[Peer, T]:
         world, exchange, answers = self._world, EXCHANGES[self._next], dict[Peer, T]()

@@ -21,7 +21,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from io import BufferedReader
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 import safetensors
@@ -44,7 +44,6 @@ _OS_ERROR = re.compile(r"\(os error (\d+)\)")
 _STEP = re.compile(r"step-(\d{8,})")
 
 Scalar = int | float
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -389,7 +388,7 @@ def make_room(folder: Path) -> bool:
     return False
 
 
-def with_room(folder: Path, write: Callable[[], T]) -> T:
+def with_room[T](folder: Path, write: Callable[[], T]) -> T:
     """Call `write`, and again after each `make_room` in `folder` for as long as the disk is full."""
     while True:
         try:

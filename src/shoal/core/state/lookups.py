@@ -22,7 +22,7 @@ def tied_embedding(model: Any) -> nn.Embedding | None:
     try:
         embedding = model.get_input_embeddings()
         head = model.get_output_embeddings()
-    except (AttributeError, NotImplementedError):
+    except AttributeError, NotImplementedError:
         return None
     if type(embedding) is not nn.Embedding or getattr(head, "weight", None) is not embedding.weight:
         return None

@@ -116,7 +116,7 @@ def _alone(view: Tensor) -> Tensor:
     """
     try:
         return torch.from_dlpack(view).as_strided(view.size(), view.stride())  # it forgets strides of a single element
-    except (BufferError, RuntimeError, TypeError, ValueError):  # DLPack lacks this device or dtype
+    except BufferError, RuntimeError, TypeError, ValueError:  # DLPack lacks this device or dtype
         return view
 
 

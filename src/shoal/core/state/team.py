@@ -7,12 +7,9 @@ assigned round-robin, so that every device's external link is used.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Generic, TypeVar
-
-MemberT = TypeVar("MemberT")
 
 
-class Team(Generic[MemberT]):
+class Team[MemberT]:
     """A group of devices that acts as one worker.
 
     Args:

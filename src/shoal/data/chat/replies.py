@@ -197,7 +197,7 @@ class LibraryParser(ReplyParser):
         try:
             events = self._parser.feed(character) if character else self._parser.finalize()[1]
             return ParsedReply.joined(map(self._part, events))
-        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        except ValueError, LookupError, TypeError, AttributeError, RecursionError:
             self._parser = None
             return self._inner.feed(self._spaces.get(False, "") + self._unread)
 

@@ -67,7 +67,7 @@ def _dense_end(footer: Any, groups: Sequence[int], fields: Collection[str] | Non
     chunks = [footer.row_group(group).column(column) for group in groups for column in columns]
     starts = [chunk.dictionary_page_offset or chunk.data_page_offset for chunk in chunks]
     sizes = [chunk.total_compressed_size for chunk in chunks]
-    end = max(map(add, starts, sizes), default=0)
+    end = max(map(add, starts, sizes, strict=False), default=0)
     return end if sum(sizes) >= _DENSE_SHARE * (end - min(starts, default=0)) else 0
 
 

@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
 from itertools import islice
 from pathlib import Path
-from typing import Any, TypedDict, TypeVar
+from typing import Any, TypedDict
 
 from shoal.data import conversion, earlier_tables, tables
 from shoal.data.hub_datasets.names import DatasetName, PinnedDataset
@@ -25,8 +25,6 @@ ANSWER_S = 10.0
 """Deadline for the Hub's first answer. It is short, because the name may be a misspelt path."""
 _FIRST_WITHOUT_SCRIPTS = 4
 """The release of `datasets` from which on it cannot run a dataset's code."""
-
-T = TypeVar("T")
 
 
 class Unreachable(UserError):
@@ -143,7 +141,7 @@ class DatasetSource:
             self._streams[configuration] = streams
         return self._streams[configuration]
 
-    def _run(self, request: Callable[[Any, dict[str, str], hub.Transfer], T], commit: str) -> T:
+    def _run[T](self, request: Callable[[Any, dict[str, str], hub.Transfer], T], commit: str) -> T:
         datasets = self._library()
         transfer = hub.Transfer(f"reading {self._name.repository}", is_silent=True)
         # After a failure the library would take any revision that it finds in its cache, so it gets an empty one.

@@ -249,7 +249,7 @@ def _asked(form: Form) -> list[str]:
 def _prompt(fields: Fields, asked: Sequence[str]) -> list[Turn]:
     """A context follows an instruction, as in Alpaca and Dolly, and precedes a question."""
     values = [fields.messages_or_text(name, USER) for name in asked]
-    values[1:] = map(_list_as_lines, asked[1:], values[1:])
+    values[1:] = map(_list_as_lines, asked[1:], values[1:], strict=False)
     turns = list[Turn]()
     if values and isinstance(values[0], list):
         turns = fields.turns(asked[0], values.pop(0))

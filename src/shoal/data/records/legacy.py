@@ -111,7 +111,7 @@ class SearchedTemplate:
             return cls(folder, file.read_bytes() + settings)
         try:
             return cls(folder, settings) if json.loads(settings or b"{}").get("chat_template") else None
-        except (ValueError, AttributeError):
+        except ValueError, AttributeError:
             return None
 
     def parts(self, conversation: Conversation, notes: list[str] | None = None) -> list[Part]:

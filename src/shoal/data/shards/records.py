@@ -144,7 +144,7 @@ def _records_in_lines(path: Path, start: int, stop: int) -> Iterator[Mapping[str
             continue
         try:
             record = decode(line.removeprefix(codecs.BOM_UTF8).decode(errors="replace"))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             record = None
         if not isinstance(record, dict):
             problem = f"{path.name}:{_lines_before(path, start) + number} is not a record in JSON"

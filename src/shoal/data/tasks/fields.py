@@ -62,7 +62,7 @@ def first_records_in(paths: Sequence[Path], encoding: str | None) -> Records:
     splits = Splits(train=paths)
     try:
         files = open_records(splits, encoding, splits.accounting())
-    except (UserError, OSError):
+    except UserError, OSError:
         return []
     return files[0].first if files else []
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, StrictInt, ValidationError
 
@@ -106,10 +106,7 @@ class ChatParameters(Parameters):
     chat_template_kwargs: dict[str, Any] | None = None
 
 
-P = TypeVar("P", bound=Parameters)
-
-
-def read_parameters(content: bytes, kind: type[P]) -> P:
+def read_parameters[P: Parameters](content: bytes, kind: type[P]) -> P:
     """Raises `Refusal` if one is missing, wrong or not supported."""
     try:
         parameters = kind.model_validate_json(content)

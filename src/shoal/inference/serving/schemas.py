@@ -75,6 +75,6 @@ def _target(reference: object, root: Schema) -> object:
         key = step.replace("~1", "/").replace("~0", "~")
         try:
             value = value[int(key) if isinstance(value, list) else key]
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             return None
     return value

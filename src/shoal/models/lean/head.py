@@ -63,7 +63,7 @@ def _is_read(head: nn.Module) -> bool:
 def _head_of(model: Any) -> Any:
     try:
         return model.get_output_embeddings() if hasattr(model, "config") else None
-    except (AttributeError, NotImplementedError):
+    except AttributeError, NotImplementedError:
         return None
 
 

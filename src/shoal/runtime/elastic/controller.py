@@ -11,13 +11,12 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Generic
 
 from shoal.core.world import Members, Peer
 from shoal.errors import LACKS_MEMBERS, PeerError, PeerLost, UserError
 from shoal.runtime.elastic.clock import POLL_S, RegroupClock
 from shoal.runtime.elastic.closing import RunEnding
-from shoal.runtime.elastic.decision import Decision, OrderT, Role, bypass_reason
+from shoal.runtime.elastic.decision import Decision, Role, bypass_reason
 from shoal.runtime.elastic.departure import Departure
 from shoal.runtime.elastic.lapses import Lapses
 from shoal.runtime.elastic.layout import ElasticLayout, Idle, MemberContext
@@ -49,7 +48,7 @@ MEMBERS_WAIT_S = 24 * 3600.0
 """The longest time that a run waits for more members: the default lifetime of an invitation."""
 
 
-class Controller(Membership, Generic[HeldT, OrderT]):
+class Controller[HeldT, OrderT](Membership):
     """Takes one worker from each membership epoch to the next."""
 
     def __init__(self, member: MemberContext, layout: ElasticLayout[HeldT, OrderT]) -> None:

@@ -9,16 +9,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from shoal.core.world import Peer
 from shoal.data.block_leases import BlockOrder
 from shoal.job import Job
-from shoal.runtime.elastic.reports import HeldT, Reports, have_assembled, min_members, staying
+from shoal.runtime.elastic.reports import Reports, have_assembled, min_members, staying
 from shoal.runtime.hooks.federation import members_needed
 from shoal.utils.text import names
-
-OrderT = TypeVar("OrderT")
 
 
 class Role(StrEnum):
@@ -41,7 +39,7 @@ class Role(StrEnum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Decision(Generic[OrderT]):
+class Decision[OrderT]:
     """The members' roles and plan for one epoch.
 
     Args:
@@ -77,7 +75,7 @@ class Decision(Generic[OrderT]):
         return tuple(peer for peer, role in self.roles.items() if not role.takes_steps)
 
 
-class LayoutRules(ABC, Generic[HeldT, OrderT]):
+class LayoutRules[HeldT, OrderT](ABC):
     """The decision logic of a layout. It has no `World`, and its answers depend only on its arguments.
 
     Args:
@@ -111,7 +109,7 @@ class LayoutRules(ABC, Generic[HeldT, OrderT]):
         return max(reports, key=lambda peer: reports[peer].progress.known_epoch)
 
 
-def decide(
+def decide[HeldT, OrderT](
     reports: Reports[HeldT],
     previous: Decision[OrderT] | None,
     rules: LayoutRules[HeldT, OrderT],
@@ -138,7 +136,7 @@ def decide(
     return replace(decision, roles=dict(sorted(roles.items())), reason=reason)
 
 
-def _with_departures(reports: Reports[HeldT], *, is_ended: bool) -> Reports[HeldT]:
+def _with_departures[HeldT](reports: Reports[HeldT], *, is_ended: bool) -> Reports[HeldT]:
     """`reports`, with further members marked as leaving: all of them if the host ends the run, and those that do not
     serve once a member has brought a kept result."""
     is_kept = any(report.progress.is_kept for report in reports.values())

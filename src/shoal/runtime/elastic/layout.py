@@ -10,18 +10,18 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Generic
+from typing import Any
 
 from shoal.core.plan import Plan
 from shoal.core.world import Peer, World
 from shoal.errors import PeerError
 from shoal.job import Job
 from shoal.planners.sync import traits_of
-from shoal.runtime.elastic.decision import Decision, LayoutRules, OrderT
+from shoal.runtime.elastic.decision import Decision, LayoutRules
 from shoal.runtime.elastic.forecast import EpochForecast
 from shoal.runtime.elastic.monitor import Monitor
 from shoal.runtime.elastic.notices import LeaderNotice, Notices
-from shoal.runtime.elastic.reports import HeldT, MemberReport, Reports
+from shoal.runtime.elastic.reports import MemberReport, Reports
 from shoal.runtime.elastic.shards.supply import Supply
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.epoch import Epoch, RunOptions
@@ -87,7 +87,7 @@ class Idle:
     is_over: bool = False
 
 
-class ElasticLayout(ABC, Generic[HeldT, OrderT]):
+class ElasticLayout[HeldT, OrderT](ABC):
     """One member's training state, and its moves from one epoch to the next.
 
     `last` is the parts of this member's previous epoch, if it keeps them.

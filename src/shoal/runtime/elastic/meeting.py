@@ -12,14 +12,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Generic
+from typing import Any
 
 from shoal.core.decisions import all_gather, as_object, pack_object, unpack_object, validated, with_retries
 from shoal.core.world import Payload, Peer, Tag, Work, World
 from shoal.errors import BadMessage, PeerError
-from shoal.runtime.elastic.decision import Decision, OrderT, decide
+from shoal.runtime.elastic.decision import Decision, decide
 from shoal.runtime.elastic.layout import ElasticLayout, MemberContext
-from shoal.runtime.elastic.reports import HeldT, MemberReport, Reports, problem_with
+from shoal.runtime.elastic.reports import MemberReport, Reports, problem_with
 from shoal.runtime.elastic.views import without_bypassed
 from shoal.runtime.step.setup import Parts
 
@@ -40,7 +40,7 @@ def has_begun(world: World) -> bool:
     return any(message.tag.part[:1] == (world.members.epoch,) for message in world.inbox(REPORT))
 
 
-class EpochMeeting(Generic[HeldT, OrderT]):
+class EpochMeeting[HeldT, OrderT]:
     """One member's part in the meeting that begins the world's present epoch.
 
     Args:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from shoal.cluster import Device, Host
 from shoal.cluster.pass_cost import PassCost
@@ -16,7 +16,6 @@ from shoal.core.state.best import Best, latest
 from shoal.core.world import Peer
 from shoal.runtime.loop.attendance import Attendance
 
-HeldT = TypeVar("HeldT")
 UNMEASURED_LINK = (0.1, 1e6)
 """The latency in seconds and the bytes per second that are assumed for an unmeasured link."""
 
@@ -180,7 +179,7 @@ class Stock:
 
 
 @dataclass(frozen=True, kw_only=True)
-class MemberReport(Generic[HeldT]):
+class MemberReport[HeldT]:
     """One member's report. `held` describes its training state, in the terms of the run's layout."""
 
     held: HeldT
@@ -192,7 +191,7 @@ class MemberReport(Generic[HeldT]):
     stock: Stock = Stock()
 
 
-Reports = Mapping[Peer, MemberReport[HeldT]]
+type Reports[HeldT] = Mapping[Peer, MemberReport[HeldT]]
 
 
 def final_holders(reports: Reports[Any]) -> list[Peer]:

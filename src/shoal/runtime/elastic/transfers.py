@@ -13,7 +13,6 @@ from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
-from typing import TypeVar
 
 import torch
 from pydantic import NonNegativeInt
@@ -30,7 +29,6 @@ from shoal.runtime.elastic.deflation import deflated, inflated
 from shoal.runtime.elastic.reports import UNMEASURED_LINK, MemberLinks
 from shoal.runtime.step.state_transfer import Move, TransferProgress, no_install, no_source, receipts_of, transfer
 
-T = TypeVar("T")
 REQUEST_S = 2.0
 """With several holders, a request should take this long: it costs a round trip, and no other holder can take it on."""
 SLOWEST_SHARE = 1 / 8
@@ -249,7 +247,7 @@ def _is_within(part: ContentPart, items: Sequence[Item]) -> bool:
     return 0 <= part.item < len(items) and 0 <= part.start < part.stop <= items[part.item].nbytes
 
 
-async def _receive(world: World, source: Peer, tag: Tag, kind: type[T]) -> T:
+async def _receive[T](world: World, source: Peer, tag: Tag, kind: type[T]) -> T:
     """Receive a control message. The deadline is long, because its sender may first read or write the whole content."""
     message = await world.recv(tag, source=source, within=LONG_WAIT_S)
     return validated(source, tag, kind, unpack_object(world, message))

@@ -79,7 +79,7 @@ def _holds_an_export(folder: Path) -> bool:
     try:
         with safe_open(folder / FILE, "pt") as file:
             return "peers" in (file.metadata() or {})
-    except (OSError, SafetensorError):
+    except OSError, SafetensorError:
         return False
 
 

@@ -36,7 +36,7 @@ def licence_fields(job: Job) -> dict[str, str | list[str]]:
     try:
         text = (published.model_folder(job) / hub.CARD).read_text(encoding="utf-8-sig")
         metadata = yaml.safe_load(text.split("---")[1]) if text.startswith("---") else None
-    except (OSError, ValueError, RecursionError, yaml.YAMLError):
+    except OSError, ValueError, RecursionError, yaml.YAMLError:
         return {}
     if not isinstance(metadata, dict):
         return {}

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path, PureWindowsPath
-from typing import Any, TypeVar
+from typing import Any
 
 from shoal.errors import Notice, UserError
 from shoal.runtime.export import export_files
@@ -26,8 +26,6 @@ _WEIGHTS = re.compile(r"(model|pytorch_model|adapter_model)(-\d+-of-\d+)?\.(safe
 _PATH_KEYS = ("base_model_name_or_path", "_name_or_path", "name_or_path")
 """Under these keys the libraries record where a model was loaded from."""
 _CONFIGURATIONS = (hub.ADAPTER_CONFIG, export_files.CONFIG, export_files.LABELS, export_files.TOKENIZER)
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -149,7 +147,7 @@ def _without_paths(value: Any) -> Any:
     return {key: _without_paths(inner) for key, inner in value.items()} | names
 
 
-def _request(name: str, request: Callable[[], T], *, deadline_s: float | None = None) -> T:
+def _request[T](name: str, request: Callable[[], T], *, deadline_s: float | None = None) -> T:
     transfer = hub.Transfer(f"asking the Hub for {name}", is_silent=True)
     try:
         return transfer.run(request, deadline_s or hub.ANSWER_S)

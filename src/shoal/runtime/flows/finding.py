@@ -127,7 +127,7 @@ class Finder:
             ]
             if all((self._world.me, target_stage) in self._routers for _, target_stage, _ in notes):
                 return notes
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             pass
         raise BadMessage(peer, self._t, f"{NOTES}: not readable")
 

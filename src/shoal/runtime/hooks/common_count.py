@@ -106,7 +106,7 @@ class CommonCountTrainer(Trainer):
             claim = self.world.spawn(self._counter.claim(self.shares[name]), "claim")
             self.pipeline.seed_key = f"batch at {self._position}"  # batches of one step need different dropout masks
             tally = await super().step(t)
-            total = Tally(*map(add, astuple(total), astuple(tally)))
+            total = Tally(*map(add, astuple(total), astuple(tally), strict=True))
             self._position = await claim
         return total
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import groupby
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from shoal.core.plan import Plan
 from shoal.core.state import Block
@@ -18,8 +18,6 @@ from shoal.runtime.step.setup import Executor, ModelPart, Parts
 from shoal.runtime.step.stage import Stage
 from shoal.runtime.step.step import Computation, Ready, Step
 from shoal.runtime.step.trainer import Trainer
-
-T = TypeVar("T")
 
 
 class GatheringExecutor(Executor):
@@ -62,7 +60,7 @@ class _GatheringStep(Step):
         await self._turn_to(stage)
         await super()._forward(stage, m)
 
-    async def _compute(
+    async def _compute[T](
         self, stage: Stage, compute: Callable[[], T], work: Work, timing: T, *, ends: bool, from_hooks: bool = False
     ) -> T:
         await self._turn_to(stage)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -27,8 +27,6 @@ from shoal.runtime.step.setup import Executor, ModelPart, Parts
 from shoal.runtime.step.stage import Stage
 from shoal.runtime.step.step import Computation, Ready, Step
 from shoal.runtime.step.trainer import Trainer
-
-T = TypeVar("T")
 
 
 class WindowedExecutor(Executor):
@@ -86,7 +84,7 @@ class _WindowedStep(Step):
     pending: Mapping[Block, Task[None]]
     _waits: Mapping[Block, Callable[[], None]] = {}
 
-    async def _compute(
+    async def _compute[T](
         self, stage: Stage, compute: Callable[[], T], work: Work, timing: T, *, ends: bool, from_hooks: bool = False
     ) -> T:
         pending = self.pending

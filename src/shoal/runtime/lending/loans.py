@@ -11,7 +11,6 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 from pydantic import BaseModel
 
@@ -23,8 +22,6 @@ from shoal.transport.peering.invitation import Invitation, Pass, RunCredentials
 from shoal.transport.peering.keys import machine_secret, peer_name, public_key, worker_secret
 from shoal.utils import system
 from shoal.utils.files import write_whole
-
-Stored = TypeVar("Stored", bound=BaseModel)
 
 
 class Loan(BaseModel):
@@ -145,10 +142,10 @@ class Loans:
         write_whole(self._view, view.model_dump_json())
 
 
-def _read(path: Path, kind: type[Stored]) -> Stored:
+def _read[Stored: BaseModel](path: Path, kind: type[Stored]) -> Stored:
     try:
         return kind.model_validate_json(path.read_bytes())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return kind()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise UserError("cannot be read", file=str(path), hint="delete it, and type `shoal borrow` again") from None

@@ -11,7 +11,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
@@ -90,10 +90,7 @@ class WithRelay:
         return self._by_key.get(key, self._door).admit(key, said)
 
 
-Received = TypeVar("Received", Order, LenderStatus)
-
-
-class Channel(Generic[Received]):
+class Channel[Received: (Order, LenderStatus)]:
     """An endpoint that keeps each peer's latest message. Further arguments are those of `Endpoint`.
 
     Attributes:

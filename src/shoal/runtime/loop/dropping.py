@@ -13,7 +13,7 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from functools import cached_property
-from typing import NoReturn, TypeVar, cast
+from typing import NoReturn, cast
 
 from torch import Tensor, nn
 from torch.jit import ScriptModule
@@ -26,7 +26,6 @@ from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.step.setup import Parts
 from shoal.utils.tensors import fill
 
-T = TypeVar("T")
 DROP = "stop-drop"
 DROP_AFTER_S = 5.0
 """Shorter work is completed."""
@@ -81,7 +80,7 @@ class Dropping:
     def _buffer_names(self) -> list[str]:
         return [key.partition("/")[2] for key in transfer.buffers(self._model)]
 
-    async def step(self, t: int, work: Awaitable[T]) -> T:
+    async def step[T](self, t: int, work: Awaitable[T]) -> T:
         if not self._is_possible:
             return await work
         buffers = {name: self._model.get_buffer(name).detach().clone() for name in self._buffer_names}
@@ -92,7 +91,7 @@ class Dropping:
             if self._parts.mixing.traits.lags:  # adaptive's late updates
                 await cast(Lagging, self._parts.mixing).decide(t - 1)
             raise
-        except (asyncio.CancelledError, PeerError):  # the attempt may end before the next poll
+        except asyncio.CancelledError, PeerError:  # the attempt may end before the next poll
             decided = self._parts.gate.decided
             turn = self._parts.trainer.drawn.turn(t)
             if (self._should_stop() or self._is_dropped_elsewhere(t)) and (decided is None or decided[0] < turn):
@@ -119,7 +118,7 @@ class Dropping:
     def _is_dropped_elsewhere(self, t: int) -> bool:
         return any(message.tag.step == t for message in self._world.inbox(DROP))
 
-    async def _run(
+    async def _run[T](
         self, t: int, work: Awaitable[T], can_give_up: Callable[[], bool], yield_after_s: float = math.inf
     ) -> T:
         world = self._world

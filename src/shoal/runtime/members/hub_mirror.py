@@ -72,7 +72,7 @@ class HubMirror:
         self.problem = ""
 
 
-async def _in_thread(pieces: Generator[bytes, None, None]) -> AsyncGenerator[bytes, None]:
+async def _in_thread(pieces: Generator[bytes]) -> AsyncGenerator[bytes]:
     """`pieces`, read by a daemon thread, so that neither a download nor the process waits for a stalled request."""
     loop = asyncio.get_running_loop()
     arrivals = asyncio.Queue[bytes | Exception | None]()

@@ -338,7 +338,7 @@ def _has_files(stored: Prepared) -> bool:
         return False
     try:
         packing.renew(stored, NetworkFolder(stored.folder.root).root)
-    except (UserError, OSError):
+    except UserError, OSError:
         return False
     return True
 

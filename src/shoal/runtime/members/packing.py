@@ -111,7 +111,7 @@ def renew(prepared: Prepared, folder: Path) -> None:
         content = stored_in(folder)
         held = held_in(folder)
         current = Versions.model_validate_json(content).protocol == shoal.PROTOCOL
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return pack(prepared, folder)
     if job.model.weights is not None and job.model.weights.endswith(".safetensors"):
         held[published_files.WEIGHTS] = job.base / job.model.weights

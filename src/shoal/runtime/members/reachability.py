@@ -216,6 +216,6 @@ def _free_port(port: int = 0) -> int:
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
         try:
             sock.bind(("", port))
-        except (OSError, OverflowError):
+        except OSError, OverflowError:
             return 0
         return sock.getsockname()[1]

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import TypeVar
 
 from pydantic import ValidationError
 
@@ -57,7 +56,6 @@ MOST_BYTES = {
 }
 """Size limit for each downloaded artifact, disk space permitting. Others are limited to `SETTINGS_BYTES`."""
 SETTINGS_BYTES = 256e6
-T = TypeVar("T")
 DownloadProgress = Callable[[int, int, str], None]
 """``progress(bytes done, bytes in total, label)``."""
 
@@ -324,7 +322,7 @@ def _cached_tokens(cache: Path, rows: str) -> Path | None:
     return None
 
 
-def _validated(host: str, make: Callable[[], T]) -> T:
+def _validated[T](host: str, make: Callable[[], T]) -> T:
     """Call `make`, reporting any failure as invalid data from `host`."""
     try:
         return make()

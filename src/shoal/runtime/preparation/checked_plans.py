@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 from shoal.cluster import Cluster
 from shoal.core.checks import check_recomputation, with_checked_execution, without_unreachable_losses
@@ -19,8 +18,6 @@ from shoal.runtime.preparation.own_plans import as_served, fit_each
 from shoal.runtime.preparation.precision import fit_here
 from shoal.runtime.preparation.resources import less_launcher
 from shoal.utils import registry
-
-T = TypeVar("T")
 
 
 def fit_checked(
@@ -107,7 +104,7 @@ def _check_survivable(job: Job, *, hosted: bool) -> None:
         sync.check_open(job)
 
 
-def located(job: Job, make: Callable[[], T]) -> T:
+def located[T](job: Job, make: Callable[[], T]) -> T:
     """Call `make`, adding the location in the job file to any error about a job key."""
     try:
         return make()

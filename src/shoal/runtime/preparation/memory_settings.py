@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from pydantic import BaseModel
 
@@ -13,7 +12,6 @@ from shoal.core.plan import Plan
 from shoal.job import Job
 from shoal.planners.planning import DoesNotFit, Fitted
 
-T = TypeVar("T", bound=BaseModel)
 MICRO = ("batch", "micro")
 KEYS = (MICRO, ("plan", "recompute"))
 
@@ -42,10 +40,10 @@ def inherited_row(job: Job, stored: Job | None, plan_file: Path) -> int:
         return 0
     try:
         plan = Plan.from_json(plan_file.read_text(encoding="utf-8"))
-    except (OSError, TypeError, ValueError):  # the run is planned anew in any case
+    except OSError, TypeError, ValueError:  # the run is planned anew in any case
         return 0
     return max(plan.planned_rows, default=0)
 
 
-def _unset(table: T, key: str) -> T:
+def _unset[T: BaseModel](table: T, key: str) -> T:
     return table.model_construct(table.model_fields_set - {key}, **dict(table))

@@ -409,7 +409,7 @@ def _with_stored_graphs(plan: Plan, cluster: Cluster, folder: RunFolder) -> Plan
     design different ones."""
     try:
         stored = read(folder)
-    except (UserError, ValueError):
+    except UserError, ValueError:
         return plan
     has_designed_graph = any(registry.split(part.mixing.topology or "")[0] == "fmmd" for part in stored.job.by_mixing)
     is_same_plan = _without_graphs(stored.plan) == _without_graphs(plan)

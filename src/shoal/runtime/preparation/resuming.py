@@ -394,6 +394,6 @@ def interrupted_step(before: RunFolder) -> int:
     try:
         with before.claimed():  # fails while the run is active
             summarised = json.loads(before.summary.read_bytes())["step"] if before.summary.exists() else -1
-    except (UserError, OSError, ValueError, LookupError, TypeError):
+    except UserError, OSError, ValueError, LookupError, TypeError:
         return 0
     return saved[-1] if saved and saved[-1] > summarised else 0

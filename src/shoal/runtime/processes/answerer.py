@@ -9,7 +9,7 @@ from contextlib import closing
 from shoal.models.decoding import BATCH, Prompt
 from shoal.runtime.loop.chat_session import Reply
 
-Replies = Generator[Reply | None, None, None]
+Replies = Generator[Reply | None]
 """The replies to a request, up to the last token; None while there is no new one. Closing it cancels the answers."""
 
 
@@ -30,7 +30,7 @@ class Answerer(ABC):
     def advance(self) -> None:
         """Compute further tokens, or wait a moment for them."""
 
-    def __call__(self, prompts: Sequence[Prompt]) -> Generator[Reply, None, None]:
+    def __call__(self, prompts: Sequence[Prompt]) -> Generator[Reply]:
         """As `submit`, but reading waits for the next reply."""
         with closing(self.submit(prompts)) as replies:
             for reply in replies:

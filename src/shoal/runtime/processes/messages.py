@@ -79,5 +79,5 @@ def decode(line: bytes) -> Message | None:
         raw = json.loads(line)
         kind, fields = next(iter(raw.items()))
         return _KINDS[kind](**fields)
-    except (ValueError, KeyError, TypeError, AttributeError, StopIteration):
+    except ValueError, KeyError, TypeError, AttributeError, StopIteration:
         return None

@@ -80,7 +80,7 @@ class Rollouts(StepHook):
                 return math.nan, 1.0
             groups += scored
         examples = self._pipeline.evaluated.examples
-        examples += map(self._example, samples[: EXAMPLES - len(examples)], groups)
+        examples += map(self._example, samples[: EXAMPLES - len(examples)], groups, strict=False)
         if self._world.me != self._last:
             return 0.0, 0.0
         metrics = _metrics(groups)

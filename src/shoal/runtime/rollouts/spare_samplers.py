@@ -71,7 +71,9 @@ class SpareSamplers:
             if member != world.me or sample not in prompts or not world.decide("stale-group-arrived", int(has_arrived)):
                 continue
             completions = validated(spare, tag, StaleGroup, read(await world.recv(tag, source=spare), {})).completions
-            if len(completions) != len(prompts[sample]) or not all(map(self._fits, prompts[sample], completions)):
+            if len(completions) != len(prompts[sample]) or not all(
+                map(self._fits, prompts[sample], completions, strict=True)
+            ):
                 raise BadMessage(spare, t, f"{GROUP}: not answers to this prompt")
             world.event(GROUP, step=t, source=spare, staleness=self._lead)
             answers[sample] = completions
@@ -125,7 +127,7 @@ class SpareSamplers:
         completions = await generate(
             pipeline, model, prompts, tag, route=pipeline.route, peers=(), drawn=is_in_time, for_training=True
         )
-        if self._has_begun(t) or not all(map(self._fits, prompts, completions)):
+        if self._has_begun(t) or not all(map(self._fits, prompts, completions, strict=False)):
             self._attempts -= 1
             return
         self._attempts = ATTEMPTS

@@ -133,7 +133,7 @@ class NetworkFolder:
                     "other users have access to it", file=str(self.root), hint=f"type: chmod 700 {self.root}"
                 )
             return RunCredentials(bytes.fromhex(path.read_text(encoding="ascii")))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             hint = "`shoal host` starts an elastic run, `shoal join` joins one"
             raise UserError("this is not an elastic run", file=str(self.root.parent), hint=hint) from None
 

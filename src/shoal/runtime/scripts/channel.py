@@ -128,7 +128,7 @@ class ProcessChannel:
         try:
             if not self.is_closed and self._connection.poll():
                 return Answer(**json.loads(self._connection.recv_bytes()))
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self.is_closed = True
         return None
 

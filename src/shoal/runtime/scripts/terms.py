@@ -45,7 +45,7 @@ def encode(terms: Terms) -> str:
 def _decode(text: object) -> Terms:
     try:
         terms = json.loads(zlib.decompressobj().decompress(base64.urlsafe_b64decode(str(text)), MOST_BYTES))
-    except (ValueError, zlib.error):
+    except ValueError, zlib.error:
         terms = None
     if not isinstance(terms, dict):
         raise UserError("the host's description of its script is damaged", hint="ask for a new invitation")
@@ -105,7 +105,7 @@ def _difference(name: str, own: Any, other: Any) -> tuple[str, str] | None:
         pairs = zip([*own, None], [*other, None], strict=False)
         own, other = next(pair for pair in pairs if pair[0] != pair[1])
     if isinstance(own, str) and isinstance(other, str) and max(len(own), len(other)) > SHOWN:
-        equal = sum(1 for _ in takewhile(bool, map(eq, own, other)))
+        equal = sum(1 for _ in takewhile(bool, map(eq, own, other, strict=False)))
         start = max(0, equal - SHOWN // 4)
         own, other = (f"…{text[start : start + SHOWN]}…" for text in (own, other))
     return _shown(own), _shown(other)

@@ -18,7 +18,6 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Generic, TypeVar
 
 import torch
 from torch import Tensor
@@ -60,9 +59,6 @@ class Move:
     nbytes: int = 0
 
 
-M = TypeVar("M", bound=Move)
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransferProgress:
     """How far `receiver` has come with `moves` moves: it has installed `done`, and received `nbytes` of `total`.
@@ -77,7 +73,7 @@ class TransferProgress:
     total: int = 0
 
 
-async def transfer(
+async def transfer[M: Move](
     world: World,
     moves: Sequence[M],
     source: Callable[[M], Packed],
@@ -167,7 +163,7 @@ class _Channel:
         return receipts_of(self.tag)
 
 
-class _Sender(Generic[M]):
+class _Sender[M: Move]:
     """Sends moves to one receiver, and follows its receipts until it has finished."""
 
     def __init__(self, channel: _Channel, receiver: Peer, source: Callable[[M], Packed]) -> None:
@@ -236,7 +232,7 @@ class _Sender(Generic[M]):
         return left - nbytes
 
 
-class _Receiver(Generic[M]):
+class _Receiver[M: Move]:
     """Receives and installs this peer's moves in order."""
 
     def __init__(self, channel: _Channel, moves: Sequence[M], watchers: Collection[Peer]) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import torch
 from torch import Generator, Tensor
@@ -29,7 +29,6 @@ from shoal.runtime.step.tied_parameters import TiedParameters
 from shoal.runtime.step.wire import Mask
 from shoal.utils.gpu import Number, total
 
-T = TypeVar("T")
 VALUE = "value"
 GRADIENT = "gradient"
 WEIGHT = "weight"
@@ -166,7 +165,7 @@ class Step:
         self.drop_factor = sum(map(len, self.micros)) / sum(map(len, self.micros[:m]))
         self.micros[m:] = [()] * (len(self.micros) - m)
 
-    async def _compute(
+    async def _compute[T](
         self, stage: Stage, compute: Callable[[], T], work: Work, timing: T, *, ends: bool, from_hooks: bool = False
     ) -> T:
         """Run a computation. The one that `ends` a stage's work seals its buckets and starts their updates.

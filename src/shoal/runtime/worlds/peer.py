@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Coroutine, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from torch import Generator, Tensor
 
@@ -19,7 +19,6 @@ from shoal.runtime.worlds.seeds import generator
 from shoal.runtime.worlds.task_group import TaskGroup
 from shoal.utils.trace import Span, Trace
 
-T = TypeVar("T")
 Take = tuple[str, Peer, int, tuple[Hashable, ...]]
 """(kind, source, step, part) of a message that `recv_any` took, or (what, "", choice, ()) of a decision."""
 
@@ -157,7 +156,7 @@ class PeerWorld(ABC):
             self._enter(members)
         return members
 
-    async def attempt(self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:
+    async def attempt[T](self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:
         outer_tasks = self._task_group
         outer_attempt = self._attempt
         outer_lasting = self._lasting
@@ -304,7 +303,7 @@ class PeerWorld(ABC):
             raise ValueError(f"no collective {op!r}; there is 'sum'")
         await self._sum(x, peers, tag, nbytes, order)
 
-    def spawn(self, coro: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
+    def spawn[T](self, coro: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
         return self._task_group.spawn(coro, name)
 
     async def wait(self, task: Task[Any], *, within: float) -> bool:

@@ -9,7 +9,7 @@ import secrets
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import closing, nullcontext
 from dataclasses import replace
-from typing import Any, TypeVar, Unpack
+from typing import Any, Unpack
 
 import torch
 
@@ -28,10 +28,8 @@ from shoal.utils.gpu import gpu_of, has_streams
 from shoal.utils.schema import one_of
 from shoal.utils.trace import Trace
 
-T = TypeVar("T")
 
-
-async def take_part(
+async def take_part[T](
     program: Program[T],
     settings: WorldSettings | None = None,
     *,
@@ -85,7 +83,7 @@ async def take_part(
     return await world.live(program, known or {})
 
 
-def run_open(
+def run_open[T](
     program: Program[T],
     settings: WorldSettings,
     *,
@@ -113,7 +111,7 @@ def run_open(
     return _run(live, device, settings.threads)
 
 
-def run_process(
+def run_process[T](
     program: Program[T],
     settings: WorldSettings | None = None,
     *,
@@ -173,7 +171,7 @@ def run_process(
     return _run(live, device, settings.threads)
 
 
-def _run(live: Callable[[], Coroutine[Any, Any, T]], device: torch.device, threads: int) -> T:
+def _run[T](live: Callable[[], Coroutine[Any, Any, T]], device: torch.device, threads: int) -> T:
     gpu = gpu_of(device)
     before = torch.get_num_threads()
     torch.set_num_threads(threads)

@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from contextlib import nullcontext, suppress
 from functools import partial
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -24,8 +24,6 @@ from shoal.runtime.worlds.pacing import LEAST_S, Pacer
 from shoal.runtime.worlds.seeds import seeded
 from shoal.transport.lane import Lane
 from shoal.utils.gpu import Event, Gpu, trim_cache
-
-T = TypeVar("T")
 
 INLINE_BYTES = 256 * 1024
 """A computation without FLOPs that touches fewer bytes runs on the event loop if its lane is idle: the hand-over to a
@@ -103,7 +101,7 @@ class Lanes:
         self._stopped = False
         self._loop = asyncio.get_running_loop()
 
-    async def run(self, fn: Callable[[], T], work: Work) -> T:
+    async def run[T](self, fn: Callable[[], T], work: Work) -> T:
         """Run `fn` on its lane. Cancelling waits for the end of a computation that has begun."""
         if self._fits_the_loop(work):
             result, start, stop = self._compute(fn, work)
@@ -126,7 +124,7 @@ class Lanes:
         finally:
             await job.withdraw()
 
-    def beside(self, fn: Callable[[], T], work: Work) -> Callable[[], T]:
+    def beside[T](self, fn: Callable[[], T], work: Work) -> Callable[[], T]:
         """As `World.beside`. On a GPU, `fn` runs after the work that the calling thread has queued."""
         done = Future[T]()
         queued = None if self._gpu is None else self._gpu.event()
@@ -159,7 +157,7 @@ class Lanes:
         task.add_done_callback(ended)
         return partial(self._awaited, done, "update")
 
-    def _awaited(self, done: Future[T], label: str) -> T:
+    def _awaited[T](self, done: Future[T], label: str) -> T:
         """Block until `done` has its result, and record the wait as a stall."""
         if done.done():
             return done.result()
@@ -170,7 +168,7 @@ class Lanes:
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._on_span, "stall", label, start, monotonic())
 
-    def _result(self, done: Future[T]) -> T:
+    def _result[T](self, done: Future[T]) -> T:
         """Poll for the result, since the job may never run once the world has closed."""
         while True:
             try:
@@ -246,7 +244,7 @@ class Lanes:
         event = self._gpu.event()
         return None if event.query() else event
 
-    def _compute(self, fn: Callable[[], T], work: Work, queued: Event | None = None) -> tuple[T, float, float]:
+    def _compute[T](self, fn: Callable[[], T], work: Work, queued: Event | None = None) -> tuple[T, float, float]:
         start = monotonic()
         if self._gpu is not None and queued is not None:
             self._gpu.follow(queued)
@@ -266,7 +264,7 @@ class Lanes:
             return result, start, self._pacer.hold(work.lane, self._pacer.seconds(work), start)
         return result, start, monotonic()
 
-    def _compute_marking(
+    def _compute_marking[T](
         self, fn: Callable[[Callable[[Hashable], None]], T], work: Work, queued: Event | None, marks: Reached
     ) -> tuple[T, float, float]:
         start = monotonic()

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -39,8 +39,7 @@ from shoal.transport.staging import Staging
 from shoal.utils.gpu import Gpu
 from shoal.utils.trace import Event, Span, Trace
 
-T = TypeVar("T")
-Program = Callable[["ProcessWorld"], Coroutine[Any, Any, T]]
+type Program[T] = Callable[["ProcessWorld"], Coroutine[Any, Any, T]]
 
 EXCLUDED = "excluded"
 LOSS_GRACE = 0.25
@@ -216,14 +215,14 @@ class ProcessWorld(PeerWorld):
     async def _at_rest(self) -> None:
         """Nothing to do: a cancelled task has already waited for its computation."""
 
-    async def run(self, fn: Callable[[], T], work: Work, *, timing: T | None = None) -> T:
+    async def run[T](self, fn: Callable[[], T], work: Work, *, timing: T | None = None) -> T:
         """As `World.run`; `timing` is not used. Cancelling waits for the end of a computation that has begun."""
         return await self._lanes.run(fn, work)
 
     def reach(self, fn: Callable[[Callable[[Hashable], None]], Any], work: Work) -> AsyncIterator[Hashable]:
         return self._lanes.reach(fn, work)
 
-    def beside(self, fn: Callable[[], T], work: Work) -> Callable[[], T]:
+    def beside[T](self, fn: Callable[[], T], work: Work) -> Callable[[], T]:
         return self._lanes.beside(fn, work)
 
     def waiter(self, task: Any) -> Callable[[], None]:
@@ -414,7 +413,7 @@ class ProcessWorld(PeerWorld):
 
     # ----------------------------------------------------------------------------------------------- life cycle
 
-    async def live(self, program: Program[T], known: Mapping[Peer, str]) -> T:
+    async def live[T](self, program: Program[T], known: Mapping[Peer, str]) -> T:
         """Connect, run the program and the tasks that it spawns, then report its exit or failure to the peers.
 
         Args:
@@ -452,7 +451,7 @@ class ProcessWorld(PeerWorld):
         ready.result()
         self._zero = monotonic()
 
-    async def _run_program(self, program: Program[T]) -> T:
+    async def _run_program[T](self, program: Program[T]) -> T:
         main = self._all.spawn(program(self), "main")
         try:
             await self._all.over

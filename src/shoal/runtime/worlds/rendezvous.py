@@ -21,7 +21,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from torch.distributed import DistError
 
@@ -34,8 +34,6 @@ from shoal.transport.engines import HashStore, PrefixStore, Store, TCPStore, bri
 from shoal.transport.greeting import reason
 from shoal.transport.lane import Lane
 from shoal.utils import system
-
-T = TypeVar("T")
 
 _FIRST_PAUSE = 0.005
 _LONGEST_PAUSE = 0.25
@@ -291,7 +289,7 @@ class Rendezvous:
         """Set `key` to `value` unless it is set already, and return what it holds."""
         return (await self._ask(partial(self.store.compare_set, key, "", value))).decode()
 
-    async def _ask(self, question: Callable[[], T]) -> T:
+    async def _ask[T](self, question: Callable[[], T]) -> T:
         try:
             return await self._lane.submit(question)
         except DistError as error:

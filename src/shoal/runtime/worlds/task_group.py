@@ -5,9 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class TaskGroup:
@@ -31,7 +29,7 @@ class TaskGroup:
         self.over: asyncio.Future[None] = loop.create_future()
         """Done when all tasks are, or failed with the first failure."""
 
-    def spawn(self, coro: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
+    def spawn[T](self, coro: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
         if self.outer is not None and asyncio.current_task(self._loop) in self.outer._tasks:
             return self.outer.spawn(coro, name)
         task = self._loop.create_task(coro, name=name)

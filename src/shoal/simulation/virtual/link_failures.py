@@ -5,15 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TypeVar
 
 from shoal.errors import PeerLost
 from shoal.simulation.virtual.clock import tell
 from shoal.simulation.virtual.delivery import Address
 from shoal.simulation.virtual.faults import Fault, Partition, Strain
 from shoal.simulation.virtual.worker import Supervisor
-
-FaultT = TypeVar("FaultT", Partition, Strain)
 
 
 class LinkFailures:
@@ -33,7 +30,7 @@ class LinkFailures:
         self._run.after_silence(partition.at, partition.seconds, partial(self._fall_silent, partition))
         self._at_its_end(partition, self._unite)
 
-    def _at_its_end(self, fault: FaultT, then: Callable[[FaultT], None]) -> None:
+    def _at_its_end[FaultT: (Partition, Strain)](self, fault: FaultT, then: Callable[[FaultT], None]) -> None:
         if fault.seconds < math.inf:
             self._run.loop.at(fault.at + fault.seconds, then, fault)
 

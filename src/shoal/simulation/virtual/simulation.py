@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, 
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Any, Generic, TypeVar, Unpack
+from typing import Any, Unpack
 
 import torch
 
@@ -57,8 +57,7 @@ from shoal.simulation.virtual.worker import SimulatedWorker
 from shoal.simulation.virtual.world import Shared, VirtualWorld
 from shoal.utils.trace import SPAN_LIMIT, Event, Trace
 
-T = TypeVar("T")
-Program = Callable[[World], Coroutine[Any, Any, T]]
+type Program[T] = Callable[[World], Coroutine[Any, Any, T]]
 CROWD = 100
 """From this many workers on, garbage is collected less often."""
 
@@ -116,7 +115,7 @@ class Simulation:
         self.moments = 0
         """Number of loop events in the last run."""
 
-    def run(
+    def run[T](
         self, program: Program[T], *, peers: Sequence[Peer] | None = None, return_exceptions: bool = False
     ) -> dict[Peer, T]:
         """Run ``program(world)`` on every peer until all have returned, and return each peer's result.
@@ -174,7 +173,7 @@ def _tuples(part: Any) -> Any:
     return tuple(map(_tuples, part)) if isinstance(part, (list, tuple)) else part
 
 
-class _Run(Shared, Generic[T]):
+class _Run[T](Shared):
     """One call of `Simulation.run`; the `Supervisor` of its workers."""
 
     def __init__(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from shoal.core.world import Peer
 from shoal.runtime.worlds.task_group import TaskGroup
@@ -14,11 +14,9 @@ from shoal.simulation.virtual.delivery import Address, Delivery
 from shoal.simulation.virtual.faults import Sleep
 from shoal.simulation.virtual.world import VirtualWorld
 
-T = TypeVar("T")
-
 
 @dataclass(slots=True, eq=False)
-class SimulatedWorker(Generic[T]):
+class SimulatedWorker[T]:
     """One worker from start to exit. A peer that rejoins gets a new instance."""
 
     peer: Peer

@@ -14,7 +14,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Hashable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -30,8 +30,6 @@ from shoal.simulation.virtual.computations import Computation, Lanes, Marks
 from shoal.simulation.virtual.delivery import Address, Delivery, Transfer
 from shoal.simulation.virtual.wire import Wire
 from shoal.utils.trace import Event
-
-T = TypeVar("T")
 
 
 class Shared(ABC):
@@ -151,7 +149,7 @@ class VirtualWorld(PeerWorld):
     async def _at_rest(self) -> None:
         await self._lanes.at_rest()
 
-    async def run(self, fn: Callable[[], T], work: Work, *, timing: T | None = None) -> T:
+    async def run[T](self, fn: Callable[[], T], work: Work, *, timing: T | None = None) -> T:
         self._notice()
         if work.label == "checkpoint" and self._address.disk:
             fn = partial(self._save, fn)
@@ -159,7 +157,7 @@ class VirtualWorld(PeerWorld):
         self._lanes.add(computation)
         return await computation.future
 
-    def _save(self, fn: Callable[[], T]) -> T:
+    def _save[T](self, fn: Callable[[], T]) -> T:
         """`fn`, unless the disk is full."""
         if any(full.at <= self.now() < full.at + full.seconds for full in self._address.disk):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -175,7 +173,7 @@ class VirtualWorld(PeerWorld):
     def waiter(self, task: object) -> None:
         """As `World.waiter`."""
 
-    def beside(self, fn: Callable[[], T], work: Work) -> Callable[[], T]:
+    def beside[T](self, fn: Callable[[], T], work: Work) -> Callable[[], T]:
         result = fn()
         return lambda: result
 

@@ -211,7 +211,7 @@ def hasten(binding: ModuleType) -> bool:
     try:
         if _copied(builder) == _TRIAL:
             return True
-    except (AttributeError, TypeError, ValueError, ctypes.ArgumentError):
+    except AttributeError, TypeError, ValueError, ctypes.ArgumentError:
         pass
     builder.write = slow
     return False

@@ -253,7 +253,7 @@ class Lobby(DelegatingLinks):
             return
         try:
             self._take(peer, frame)
-        except (ValueError, TypeError, LookupError):
+        except ValueError, TypeError, LookupError:
             self._links.forget(peer)
             self._lost(peer, f"sent a {frame.tag.kind!r} that makes no sense")
 

@@ -6,15 +6,12 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import groupby
-from typing import TypeVar
 
 from torch import nn
 
 from shoal.core.graph.layers import repeated
 from shoal.errors import UserError
 from shoal.utils.torch_private import own_children
-
-T = TypeVar("T")
 
 KEPT = 3
 """The blocks from which a pass is extrapolated: the first, one that stands for those in the middle, and the last."""
@@ -52,7 +49,7 @@ def shortened(model: nn.Module, keep: int) -> Iterator[list[Run]]:
             own_children(parent).update(modules)
 
 
-def extrapolated(model: nn.Module, measure: Callable[[Run], T | None]) -> T | None:
+def extrapolated[T](model: nn.Module, measure: Callable[[Run], T | None]) -> T | None:
     """The result of `measure`, which is called while `model` has only `KEPT` blocks and extrapolates to all.
 
     None unless exactly one run is longer than that, or if `measure` raises `UserError`: the model may need every block.

@@ -72,7 +72,7 @@ def expand(model: nn.Module, patterns: Sequence[str]) -> tuple[str, ...]:
 def _fits(path: str, pattern: str) -> bool:
     parts = path.split(".")
     wanted = pattern.split(".")
-    return len(parts) == len(wanted) and all(map(fnmatchcase, parts, wanted))
+    return len(parts) == len(wanted) and all(map(fnmatchcase, parts, wanted, strict=True))
 
 
 def _check_complete(model: nn.Module, paths: Sequence[str]) -> None:

@@ -66,7 +66,7 @@ def measure(
             passing_bytes=(other.passing_bytes - cost.passing_bytes) / SAMPLES,
             deferred_bytes=(other.deferred_bytes - cost.deferred_bytes) / SAMPLES,
             elements=(slope, cost.elements[0] - slope * SAMPLES),
-            shape=tuple(map(_size, cost.shape, other.shape)),
+            shape=tuple(map(_size, cost.shape, other.shape, strict=False)),
         )
     return costs
 

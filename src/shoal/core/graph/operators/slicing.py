@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TypeVar
 
 from torch import nn
 
@@ -12,10 +11,8 @@ from shoal.utils.slices import Slice
 from shoal.utils.tensors import is_base_weight, mark_base_weight
 from shoal.utils.torch_private import own_children, own_parameters, set_own_tables
 
-M = TypeVar("M", bound=nn.Module)
 
-
-def sliced(model: M, names: Collection[str]) -> M:
+def sliced[M: nn.Module](model: M, names: Collection[str]) -> M:
     """A copy of `model` in which the slices in `names` replace their parameters.
 
     Memory is shared with `model`, except that a frozen slice is copied, so that the whole parameter can be freed.
@@ -27,7 +24,7 @@ def sliced(model: M, names: Collection[str]) -> M:
     return _copied(model, cut, {}) if cut else model
 
 
-def _copied(module: M, cut: dict[int, tuple[Slice, ...]], copies: dict[int, nn.Module]) -> M:
+def _copied[M: nn.Module](module: M, cut: dict[int, tuple[Slice, ...]], copies: dict[int, nn.Module]) -> M:
     """A shallow copy of `module` and its submodules, with slices for the parameters in `cut`."""
     other = copies.get(id(module))
     if other is not None:

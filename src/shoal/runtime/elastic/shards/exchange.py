@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from pydantic import NonNegativeInt
@@ -27,7 +27,6 @@ from shoal.runtime.elastic.contents import MAX_PART_BYTES, Content, Download, It
 from shoal.runtime.elastic.reports import Stock
 from shoal.runtime.loop.shard_cache import ShardCache
 
-T = TypeVar("T")
 SHARDS = "shards"
 WANT = "shards-want"
 GRANT = "shards-grant"
@@ -71,12 +70,12 @@ class _Isolated(WorldView):
             self._cancel()
         return self._error
 
-    def spawn(self, coro: Coroutine[Any, Any, T], name: str) -> Task[Any]:
+    def spawn[T](self, coro: Coroutine[Any, Any, T], name: str) -> Task[Any]:
         task = self._world.spawn(self._guarded(coro), name)
         self._tasks.append((task, coro))
         return task
 
-    async def _guarded(self, coro: Coroutine[Any, Any, T]) -> T | None:
+    async def _guarded[T](self, coro: Coroutine[Any, Any, T]) -> T | None:
         try:
             return await coro
         except PeerError as error:
@@ -160,7 +159,7 @@ class ShardExchange:
         self._tasks.append(self._world.spawn(work(), SHARDS))
         return self._tasks[-1]
 
-    def _listen(self, kind: str, content: type[T], handle: Callable[[Message, T], None]) -> None:
+    def _listen[T](self, kind: str, content: type[T], handle: Callable[[Message, T], None]) -> None:
         world = self._world
 
         def is_current(message: Message) -> bool:

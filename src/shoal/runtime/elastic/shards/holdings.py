@@ -5,14 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from shoal.core.world import World
 from shoal.runtime.elastic.reports import Stock
 from shoal.runtime.elastic.transfers import DISK
 from shoal.runtime.loop.shard_cache import ShardCache
 
-T = TypeVar("T")
 ORIGIN_RETRY_S = 120.0
 """The pause before a shard that could not be made is tried again."""
 
@@ -55,7 +53,7 @@ class Holdings:
         numbers = range(len(self._index.blocks))
         self.blocks = await self._on_disk(lambda: {block for block in numbers if self._is_complete(block)})
 
-    async def _on_disk(self, work: Callable[[], T]) -> T:
+    async def _on_disk[T](self, work: Callable[[], T]) -> T:
         return await self._world.run(work, DISK) if self._world.numeric else work()
 
     def check(self, block: int) -> bool:

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TypeVar
 
 from shoal.runtime.elastic.layout import MemberContext
 from shoal.runtime.loop.stopping import Stopping
 
-T = TypeVar("T")
 REPLICATE_S = 30.0
 """The least time between checkpoints."""
 REPLICATION_SHARE = 0.1
@@ -33,7 +31,7 @@ class CheckpointTimer:
         self._saving_since = began
         self._member.notices.tell(save=step)
 
-    def saved(self, tell: Callable[[int, T], None], step: int, result: T) -> None:
+    def saved[T](self, tell: Callable[[int, T], None], step: int, result: T) -> None:
         """Schedule the next checkpoint after that of `step` has ended, and pass its `result` on to `tell`."""
         self._due = math.inf
         self._schedule(self._member.world.now() - self._saving_since)

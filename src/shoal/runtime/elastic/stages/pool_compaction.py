@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -18,8 +17,6 @@ from torch import Tensor
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.models.weight_files import Stored
-
-V = TypeVar("V")
 
 WEIGHT_BITS = 7
 """The mantissa bits that an adapter's weights keep: those of bfloat16."""
@@ -47,7 +44,7 @@ def is_slow_to_copy(plan: Plan, cluster: Cluster) -> bool:
     return exact_copy_s(plan, cluster) >= SLOW_COPY_S
 
 
-def rounded(shard: Mapping[str, V], *, weights: bool) -> dict[str, V | Tensor]:
+def rounded[V](shard: Mapping[str, V], *, weights: bool) -> dict[str, V | Tensor]:
     """`shard` with the moments of its LoRA factors rounded, and optionally their `weights`. Rounding it again changes
     nothing."""
     bits = (MOMENT_BITS | {"model": WEIGHT_BITS}) if weights else MOMENT_BITS

@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from pydantic import TypeAdapter
@@ -31,7 +31,6 @@ from shoal.runtime.elastic.stages.resharding import Held, Shard, Version
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.resume_checks import refuse_other_job, trained_by
 
-T = TypeVar("T")
 CONFIRMED = "confirmed"
 _VERSION = TypeAdapter(Version)
 
@@ -153,7 +152,7 @@ class CheckpointStore:
     def end_copy(self, info: ShardInfo) -> None:
         self._copies.pop(info.peer, None)
 
-    def with_room(self, write: Callable[[], T]) -> T:
+    def with_room[T](self, write: Callable[[], T]) -> T:
         """Call `write`; if the disk is full, again after deleting older checkpoints."""
         return checkpoint.with_room(self._published, write)
 

@@ -185,7 +185,7 @@ class Engine:
 
         try:
             return len(self.peers) == 1 or await asyncio.wait_for(self._lane.submit(attempt), TRIAL_S)
-        except (TimeoutError, RuntimeError):
+        except TimeoutError, RuntimeError:
             return False
 
     async def all_reduce(

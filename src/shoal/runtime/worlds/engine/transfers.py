@@ -132,7 +132,7 @@ class Transfers:
     async def _receive(self, pending: Pending, messages: Sequence[Message], slot: _Slot) -> None:
         try:
             await self._engine.finish(pending)
-        except (PeerLost, Late):  # it was never started; a receive for it has a deadline of its own
+        except PeerLost, Late:  # it was never started; a receive for it has a deadline of its own
             messages = ()
         except ShoalError as error:
             self._fail(error)
