@@ -23,7 +23,6 @@ from shoal.runtime.elastic.layout import ElasticLayout, Idle, MemberContext
 from shoal.runtime.elastic.meeting import EpochMeeting
 from shoal.runtime.elastic.paths import PathWatch
 from shoal.runtime.elastic.reports import (
-    HeldT,
     MemberProgress,
     MemberReport,
     Reports,
