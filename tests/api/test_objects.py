@@ -79,7 +79,7 @@ def test_a_run_begins_with_the_weights_of_a_loaded_model(home, make):
 def test_a_copy_is_named_after_its_contents(home):
     model = adapted_model()
     path = path_of(model, None, home)
-    assert path_of(model, None, home) == path and len([*(home / "models").iterdir()]) == 2
+    assert path_of(model, None, home) == path and len([*(home / "models").glob("*/")]) == 2
     assert path_of(adapted_model(), None, home) != path
 
 

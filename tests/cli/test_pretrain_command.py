@@ -63,7 +63,7 @@ def test_a_timed_run_is_resumed_whatever_the_speed_is_then(shoal: Shoal, monkeyp
     at_speed(monkeypatch, 1e12)
     resumed = reports(shoal, *command, "--steps", steps + 2, "--resume")["summary"]
     assert (resumed["folder"], resumed["step"]) == ("runs/books/2", steps + 2)
-    assert len(list(Path("runs/tokenizers").iterdir())) == 1
+    assert len(list(Path("runs/tokenizers").glob("*/"))) == 1
 
 
 def test_a_hosted_job_with_a_period_names_the_algorithm_that_has_it(shoal: Shoal) -> None:

@@ -16,8 +16,8 @@ pytestmark = pytest.mark.system
 
 Shoal = Callable[..., Any]
 
-FILES = ["checkpoints", "cluster.toml", "events", "inputs", "job.toml", "metrics.jsonl", "plan.json", "spans"]
-FILES += ["summary.json", "timeline.json"]
+FILES = [".gitignore", "checkpoints", "cluster.toml", "events", "inputs", "job.toml", "metrics.jsonl", "plan.json"]
+FILES += ["spans", "summary.json", "timeline.json"]
 BROKEN_LOSS = """
 import torch
 def loss(model, batch):

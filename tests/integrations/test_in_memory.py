@@ -110,6 +110,6 @@ def test_the_model_decides_between_the_images_and_the_text_of_a_dataset():
 def test_images_without_a_class_are_refused_and_leave_no_files():
     with pytest.raises(UserError, match='"image", "size", and it is not clear which is the class'):
         in_memory.paths_of([{"image": picture(1), "size": 8}], Path("runs"))
-    assert not [*Path("runs/data").iterdir()]
+    assert [path.name for path in Path("runs/data").iterdir()] == [".gitignore"]
     records = stored_records([{"image": picture(1), "text": "a cod"}])
     assert records == [{"image": {"type": "image"}, "text": "a cod"}]

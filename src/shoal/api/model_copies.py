@@ -19,6 +19,7 @@ from shoal.models import weight_files
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.preparation.resuming import stored_job
 from shoal.utils import system
+from shoal.utils.files import make_untracked
 
 FOLDER = "models"
 
@@ -63,7 +64,7 @@ def stored(
     """
     parent = runs / FOLDER
     try:
-        parent.mkdir(parents=True, exist_ok=True)
+        make_untracked(parent)
         with tempfile.TemporaryDirectory(prefix=".", dir=parent) as aside:
             draft = Path(aside) / name
             draft.mkdir()

@@ -17,6 +17,7 @@ from shoal.data import conversion, earlier_tables, tables
 from shoal.data.splits import SPLIT_NAMES
 from shoal.errors import Notice, UserError
 from shoal.utils import progress
+from shoal.utils.files import make_untracked
 
 _LONGEST_PATH = 4096
 _FOLDER = "data"
@@ -114,7 +115,7 @@ def _write(
     records: Iterable[conversion.Record], folder: Path, *, source: Any, earlier_copies: Collection[str]
 ) -> list[str]:
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        make_untracked(folder)
         with tempfile.TemporaryDirectory(prefix=".", dir=folder) as aside:
             converted = conversion.convert(
                 records,

@@ -253,6 +253,13 @@ def job_file_of(path: Path) -> Path:
     return path / "job.toml" if is_run else path
 
 
+def make_untracked(folder: Path) -> None:
+    """Create `folder` if necessary, with a ``.gitignore`` that keeps all of it out of Git. An existing one stays."""
+    folder.mkdir(parents=True, exist_ok=True)
+    if not os.path.lexists(rules := folder / ".gitignore"):
+        write_whole(rules, "*\n")
+
+
 def write_whole(path: Path, content: str | bytes, *, durable: bool = False) -> None:
     """Write a file atomically; see `writing` for `durable`."""
     with writing(path, durable=durable) as temporary:

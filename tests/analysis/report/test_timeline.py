@@ -41,7 +41,7 @@ def test_timeline_merges_what_peers_left(tmp_path: Path) -> None:
     }
     labels = [e["args"]["labels"] for e in events if e["name"] == "process_labels"]
     assert labels == ["reference clock", "clock not aligned"]
-    assert sorted(p.name for p in tmp_path.iterdir()) == ["checkpoints", "events", "spans", "timeline.json"]
+    assert {p.name for p in tmp_path.iterdir()} == {".gitignore", "checkpoints", "events", "spans", "timeline.json"}
 
 
 def test_timeline_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

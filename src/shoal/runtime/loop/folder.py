@@ -1,6 +1,7 @@
 """The layout of a run folder, which is the same in every world.
 
 runs/NAME/1/
+  .gitignore                            keeps the run's secret, data and weights out of Git
   job.toml  cluster.toml  plan.json     what was run
   inputs/                               its data, tokenizer and classes (`shoal.core.inputs`)
   metrics.jsonl                         progress, as the leader saw it: one object per logged step
@@ -18,12 +19,13 @@ runs/NAME/1/
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
 
 from shoal.errors import UserError
+from shoal.utils.files import make_untracked
 from shoal.utils.system import locked
 
 
@@ -64,8 +66,9 @@ class RunFolder:
 
     def make(self) -> RunFolder:
         """Create the folder and its sub-folders."""
-        for folder in (self.root, self.root / "events", self.root / "spans", self.checkpoints):
-            folder.mkdir(parents=True, exist_ok=True)
+        make_untracked(self.root)
+        for folder in (self.root / "events", self.root / "spans", self.checkpoints):
+            folder.mkdir(exist_ok=True)
         return self
 
     @contextmanager
@@ -81,6 +84,8 @@ class RunFolder:
             if not ours:
                 hint = "wait for it to end, or start another run without --resume"
                 raise UserError("this run is already in progress", file=str(self.root), hint=hint)
+            with suppress(OSError):  # a run of an earlier version, which may be read-only
+                make_untracked(self.root)
             yield
 
     @classmethod

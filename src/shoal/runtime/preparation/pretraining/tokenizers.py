@@ -11,6 +11,7 @@ from pathlib import Path
 from shoal.data.shards import Survey
 from shoal.data.tokenizer_training import train_tokenizer
 from shoal.errors import UserError
+from shoal.utils.files import make_untracked
 
 FOLDER = "tokenizers"
 """In the folder of runs. Job files name a tokenizer there, so it must outlast the cache."""
@@ -33,7 +34,7 @@ def trained_tokenizer(corpus: Survey, vocab: int, runs: Path) -> Path:
     if folder.is_dir():
         return folder
     try:
-        folder.parent.mkdir(parents=True, exist_ok=True)
+        make_untracked(folder.parent)
         with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".") as scratch:
             unfinished = Path(scratch, folder.name)
             train_tokenizer(texts, vocab, unfinished)
