@@ -54,6 +54,7 @@ class Part(Stored):
         digest: a hash of the documents, which the survey adds to a local part.
         tail: the share at its end that is held out.
         is_tail: only that end is meant. Otherwise all before it is.
+        omitted: the `fingerprint` of each document that is left out, because the other split has a copy of it.
     """
 
     reader: str
@@ -65,11 +66,13 @@ class Part(Stored):
     digest: str = ""
     tail: float = Field(default=0.0, ge=0, lt=1)
     is_tail: bool = False
+    omitted: tuple[int, ...] = ()
 
     @property
     def identity(self) -> object:
         """The values that decide the part's tokens, without local paths."""
-        return self.digest or (self.file, self.place), self.opens, self.closes, self.tail, self.is_tail
+        source = self.digest or (self.file, self.place)
+        return source, self.opens, self.closes, self.tail, self.is_tail, *self.omitted
 
 
 class Shard(Stored):
@@ -102,3 +105,9 @@ def digest_of(documents: Iterable[Content]) -> str:
         digest.update(b"%d:" % len(document))
         digest.update(document if isinstance(document, bytes) else document.tobytes())
     return digest.hexdigest()[:24]
+
+
+def fingerprint(document: Content) -> int:
+    """A signed 64-bit hash of a document."""
+    content = document if isinstance(document, bytes) else document.astype("<i8").tobytes()
+    return int.from_bytes(hashlib.sha256(content).digest()[:8], signed=True)
