@@ -26,6 +26,7 @@ from shoal.transport.peering.invitation import Invitation
 from shoal.transport.peering.keys import key_part, machine_secret, public_key, worker_secret
 from shoal.utils import system
 from shoal.utils.devices import parse_devices
+from shoal.utils.local_paths import problem_for_others
 from shoal.utils.signals import StopSignals
 from shoal.utils.text import printable, size
 
@@ -256,11 +257,11 @@ class Lender:
 
 
 def _problem_for_host(error: Mapping[str, Any] | None, status: int) -> str:
-    """An error's file and hint stay here, because they name this machine's paths."""
+    """Why this machine is not in the run, without its paths."""
     if status == LEFT:
         return "its user has typed `shoal leave`"
     if error is not None and status == PeerError.exit_status:
         return error["text"]
     if error is None or "problem" not in error:
         return f"its process has ended with status {status}"
-    return ": ".join(filter(None, (error["key"], error["problem"])))
+    return problem_for_others(error["key"], error["problem"])

@@ -165,7 +165,7 @@ def test_trained_weights_travel_as_data(
 
 
 @pytest.mark.filterwarnings("ignore::shoal.errors.Notice")
-def test_a_continued_adapter_and_added_tokens_travel(
+def test_a_continued_adapter_and_added_tokens_travel_without_the_hosts_paths(
     prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     transformers, peft = (pytest.importorskip(name, reason="needs shoal[hf]") for name in ("transformers", "peft"))
@@ -176,9 +176,14 @@ def test_a_continued_adapter_and_added_tokens_travel(
     config = peft.LoraConfig(r=3, target_modules=["c_attn"], init_lora_weights=False, fan_in_fan_out=True)
     saved = peft.get_peft_model(transformers.GPT2LMHeadModel.from_pretrained(host / "net"), config)
     saved.save_pretrained(host / "adapter", safe_serialization=False)
+    settings = json.loads((host / "net/config.json").read_text()) | {"_name_or_path": str(host / "earlier")}
+    (host / "net/config.json").write_text(json.dumps(settings))  # as transformers 4 saves it
     hosted = prepared("model={pretrained='adapter', add_tokens=['fox', '</tool>']}")
     original = loading.load(hosted.job)
     taken = hand_over(hosted, tmp_path, monkeypatch)
+    downloads = [file for file in (tmp_path / "guest-cache").rglob("*") if file.is_file()]
+    assert {"config.json", "adapter_config.json"} <= {file.name for file in downloads}
+    assert [file.name for file in downloads if tmp_path.name.encode() in file.read_bytes()] == []
     host.rename(tmp_path / "elsewhere")
     received = loading.load(taken.job)
     assert loading.describe(received.model) == loading.describe(original.model)

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import json
 import re
 import warnings
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
-from pathlib import Path, PureWindowsPath
+from pathlib import Path
 from typing import Any
 
 from shoal.errors import Notice, UserError
 from shoal.runtime.export import export_files
 from shoal.utils import hub, progress
+from shoal.utils.local_paths import settings_without_paths
 from shoal.utils.text import size
 
 KEY = "--push"
@@ -23,8 +23,6 @@ SLOWEST_BYTES_PER_S = 25e3
 _WRITE_HINT = "run `hf auth login` or set HF_TOKEN, with a token that may write"
 _NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
 _WEIGHTS = re.compile(r"(model|pytorch_model|adapter_model)(-\d+-of-\d+)?\.(safetensors|bin|gguf)(\.index\.json)?")
-_PATH_KEYS = ("base_model_name_or_path", "_name_or_path", "name_or_path")
-"""Under these keys the libraries record where a model was loaded from."""
 _CONFIGURATIONS = (hub.ADAPTER_CONFIG, export_files.CONFIG, export_files.LABELS, export_files.TOKENIZER)
 
 
@@ -131,20 +129,8 @@ def push(repository: Repository, folder: Path, files: Collection[str], *, card: 
 
 def _content(file: Path) -> Path | bytes:
     """`file`, or its content without this machine's path of the base model."""
-    if file.name not in _CONFIGURATIONS:
-        return file
-    settings = json.loads(file.read_bytes())
-    if (cleaned := _without_paths(settings)) == settings:
-        return file
-    return (json.dumps(cleaned, indent=2) + "\n").encode()
-
-
-def _without_paths(value: Any) -> Any:
-    if not isinstance(value, dict):
-        return value
-    paths = {key: value[key] for key in _PATH_KEYS if isinstance(value.get(key), str) and value[key]}
-    names = {key: PureWindowsPath(path).name for key, path in paths.items() if not hub.is_name(path, Path.cwd())}
-    return {key: _without_paths(inner) for key, inner in value.items()} | names
+    cleaned = settings_without_paths(file) if file.name in _CONFIGURATIONS else None
+    return cleaned or file
 
 
 def _request[T](name: str, request: Callable[[], T], *, deadline_s: float | None = None) -> T:

@@ -82,6 +82,7 @@ def pack(prepared: Prepared, folder: Path) -> None:
     if adapter := published_files.adapter_of(job, folder):
         held |= adapter
         changes["model.adapt.initial"] = published_files.ADAPTER
+    held |= published_files.anonymous(held, folder)
     changes |= {"folder": ".", "cluster": None, "run.threads": None, "run.serve": False, "plan.profile": None}
     changes["grpo.run_functions"] = True  # each member decides that for itself
     write_whole(held["job"], jobs.dump(job.with_values(changes)))

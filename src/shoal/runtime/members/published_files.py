@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import shutil
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from shoal.core import loading
@@ -19,12 +19,15 @@ from shoal.models import adapter_files, hugging_face, trained, weight_files
 from shoal.models.partial import MANIFEST, Extent, Manifest, Origin, manifest_in
 from shoal.utils import hub, pieces
 from shoal.utils.files import write_whole
+from shoal.utils.local_paths import settings_without_paths
 
 PRETRAINED = "pretrained"
 TOKENIZER = "tokenizer"
 WEIGHTS = "weights.safetensors"
 ADAPTER = "adapter"
 ADAPTER_WEIGHTS = f"{ADAPTER}/{hub.ADAPTER_WEIGHTS[0]}"
+_WITH_ORIGIN = ("config.json", hub.ADAPTER_CONFIG)
+"""The libraries record in these files where the model was loaded from."""
 _NAME = re.compile(r"\w[\w.-]*\.(?:json|safetensors|jinja|txt|model)")
 
 
@@ -102,6 +105,16 @@ def survey(job: Job, files: Sequence[Path], aside: Path) -> tuple[Path, list[Ext
 def tokenizer_of(folder: Path) -> dict[str, Path]:
     """The tokenizer in `folder`, with its settings, and the configuration from which its class may follow."""
     return _existing(TOKENIZER, folder, (*hub.TOKENIZER_FILES, "config.json"))
+
+
+def anonymous(held: Mapping[str, Path], aside: Path) -> dict[str, Path]:
+    """Copies without this machine's paths, in the folder `aside`, of those configurations in `held` that have any."""
+    copies: dict[str, Path] = {}
+    for label, file in held.items():
+        if label.partition("/")[2] in _WITH_ORIGIN and (content := settings_without_paths(file)):
+            copies[label] = aside / label.replace("/", "-")
+            write_whole(copies[label], content)
+    return copies
 
 
 def name_of(label: str) -> str:

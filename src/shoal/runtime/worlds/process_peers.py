@@ -14,8 +14,9 @@ from contextlib import suppress
 from typing import Protocol
 
 from shoal.core.world import Peer, Tag
-from shoal.errors import FINISHED, Late, PeerError, PeerLost, ShoalError
+from shoal.errors import FINISHED, Late, PeerError, PeerLost, ShoalError, UserError
 from shoal.transport import URGENT, Frame
+from shoal.utils.local_paths import problem_for_others
 
 TICKS = 10
 HEARTBEATS = 5
@@ -151,7 +152,7 @@ class Peers:
     async def say_failure(self, error: BaseException, step: int) -> None:
         """Announce this peer's failure at `step`. If another peer caused it, that peer is named. Failed peers are
         notified too, since they may only have been suspended, but are not waited for."""
-        culprit, why = blame(error, self._me, step, private=self._private)
+        culprit, why = blame(error, self._me, step, private=self._private, elastic=self._elastic)
         frame = Frame(Tag("abort", step, (culprit, why[:TEXT_LIMIT])), purpose="abort")
         self._parting = [
             asyncio.get_running_loop().create_task(self.send_control(peer, frame))
@@ -169,13 +170,25 @@ class Peers:
             await self._transport.send(peer, frame, priority=priority)
 
 
-def blame(error: BaseException, me: Peer, step: int, *, private: bool = False) -> tuple[Peer, str]:
-    """The peer that caused `error` at `step`, and the reason. A peer that is merely late is not blamed."""
+def blame(
+    error: BaseException, me: Peer, step: int, *, private: bool = False, elastic: bool = False
+) -> tuple[Peer, str]:
+    """The peer that caused `error` at `step`, and the reason. A peer that is merely late is not blamed.
+
+    Args:
+        private: the reason says nothing about the error.
+        elastic: the peers are other people's. They get no path, and only the type of an error that is not Shoal's own,
+            whose text may quote anything on this machine.
+    """
     if isinstance(error, PeerError) and not isinstance(error, Late):
         return error.peer, error.why
     if isinstance(error, (asyncio.CancelledError, KeyboardInterrupt)):
         return me, f"was interrupted at step {step}"
     if private:
         return me, f"has failed at step {step}; its own log says why"
-    text = str(error) if isinstance(error, ShoalError) else f"{type(error).__name__}: {error}"
-    return me, f"has failed at step {step}: {text}"
+    if not isinstance(error, ShoalError):
+        details = "; its own log says why" if elastic else f": {error}"
+        return me, f"has failed at step {step}: {type(error).__name__}{details}"
+    if elastic and isinstance(error, UserError):
+        return me, f"has failed at step {step}: {problem_for_others(error.key, error.problem)}"
+    return me, f"has failed at step {step}: {error}"
