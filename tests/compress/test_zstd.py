@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import tracemalloc
+from compression import zstd
 
 import pytest
 import torch
-import zstandard
 from torch import Tensor
 
 from shoal.compress import Packet, parse
@@ -34,19 +34,19 @@ def test_every_bit_arrives_within_the_bound(dtype: torch.dtype) -> None:
 
 def test_frames_of_another_size_are_refused_without_being_expanded() -> None:
     like, huge = torch.zeros(1024), bytes(1 << 24)
-    good, bomb = zstandard.compress(bytes(4096)), zstandard.compress(huge)
+    good, bomb = zstd.compress(bytes(4096)), zstd.compress(huge)
     stated = len(huge).to_bytes(4, "little")
     frames = {
         "too large": bomb,
         "understated": bomb.replace(stated, (4096).to_bytes(4, "little"), 1),
-        "no size": zstandard.ZstdCompressor(write_content_size=False).compress(huge),
-        "too small": zstandard.compress(bytes(4092)),
+        "no size": zstd.compress(huge, options={zstd.CompressionParameter.content_size_flag: 0}),
+        "too small": zstd.compress(bytes(4092)),
         "two frames": good + bomb,
         "cut": good[:-1],
         "text": b"not a frame",
         "empty": b"",
     }
-    assert zstandard.frame_content_size(frames["understated"]) == 4096
+    assert zstd.get_frame_info(frames["understated"]).decompressed_size == 4096
     tracemalloc.start()
     try:
         for frame in frames.values():
@@ -57,7 +57,7 @@ def test_frames_of_another_size_are_refused_without_being_expanded() -> None:
         tracemalloc.stop()
 
 
-def test_a_missing_library_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_python_without_zstandard_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shoal.compress.zstd.find_spec", lambda _: None)
-    with pytest.raises(ValueError, match='pip install "zstandard>='):
+    with pytest.raises(ValueError, match="built without Zstandard"):
         parse("zstd/7")

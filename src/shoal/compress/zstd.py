@@ -1,7 +1,7 @@
 """Lossless compression: Zstandard on the byte planes of the elements.
 
 Signs and exponents compress well and mantissas hardly at all, so dense float32 tensors shrink by about a seventh.
-Sparse tensors, and those that were computed in 16 bits, shrink far more. It runs on the CPU and needs the zstd extra.
+Sparse tensors, and those that were computed in 16 bits, shrink far more. It runs on the CPU.
 
 A packet's size depends on its content, but never exceeds the tensor's. Planning and timing-only simulation assume that
 bound, so they predict no gain; runs and numerical simulations count the bytes that are sent.
@@ -21,7 +21,6 @@ from torch import Generator, Tensor
 
 from shoal.compress._lossy import CodecOptions, decode_dense, encode_dense
 from shoal.compress._protocol import Packet
-from shoal.utils.installation import install_command
 from shoal.utils.units import WrongValueError
 
 
@@ -32,8 +31,8 @@ class Options(CodecOptions):
 
     @model_validator(mode="after")
     def _is_installed(self) -> Self:
-        if find_spec("zstandard") is None:
-            raise WrongValueError(f"zstd needs the zstandard library: {install_command('zstd')}")
+        if find_spec("_zstd") is None:
+            raise WrongValueError("this Python was built without Zstandard", "use one that has compression.zstd")
         return self
 
 
@@ -55,17 +54,17 @@ class Zstd:
         return numel * itemsize
 
     def encode(self, x: Tensor, generator: Generator | None = None) -> Packet:
-        import zstandard
+        from compression import zstd
 
         if not x.is_floating_point():
             raise ValueError(f"{self.name} encodes floating-point tensors, not {x.dtype}")
         if x.numel() <= 1:
             return encode_dense(x)
         raw = x.detach().reshape(-1).cpu().contiguous().view(torch.uint8).numpy()
-        stream, frame = zstandard.ZstdCompressor(level=self.level).compressobj(size=raw.size), bytearray()
+        stream, frame = zstd.ZstdCompressor(level=self.level), bytearray()
+        stream.set_pledged_input_size(raw.size)
         for plane in raw.reshape(-1, x.element_size()).T:
-            frame += stream.compress(plane.tobytes())
-            frame += stream.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK)  # each plane gets its own entropy tables
+            frame += stream.compress(plane.tobytes(), stream.FLUSH_BLOCK)  # each plane gets its own entropy tables
         frame += stream.flush()
         return Packet((torch.frombuffer(frame, dtype=torch.uint8),)) if len(frame) < raw.size else encode_dense(x)
 
@@ -78,20 +77,24 @@ class Zstd:
 
 
 def _decompress(frame: memoryview, nbytes: int) -> bytes:
-    """Exactly `nbytes`. The library allocates what the header states, and fails if the frame holds more or less.
+    """Exactly `nbytes`. A frame that holds more than its header states is not expanded any further.
 
     Raises:
         ValueError: the frame is damaged, or states another size or none.
     """
-    import zstandard
+    from compression import zstd
 
     try:
-        stated = zstandard.frame_content_size(frame)
+        stated = zstd.get_frame_info(frame).decompressed_size
         if stated != nbytes:
-            raise ValueError(f"a frame that states {'no size' if stated < 0 else f'{stated} bytes'}, not {nbytes}")
-        return zstandard.ZstdDecompressor().decompress(frame, allow_extra_data=False)
-    except zstandard.ZstdError as error:
+            raise ValueError(f"a frame that states {'no size' if stated is None else f'{stated} bytes'}, not {nbytes}")
+        stream = zstd.ZstdDecompressor()
+        raw = stream.decompress(frame, max_length=nbytes + 1)
+    except zstd.ZstdError as error:
         raise ValueError(f"a damaged frame: {error}") from error
+    if len(raw) != nbytes or not stream.eof or stream.unused_data:
+        raise ValueError(f"a damaged frame: it does not end after {nbytes} bytes")
+    return raw
 
 
 strategy = Zstd
