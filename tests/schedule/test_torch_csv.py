@@ -16,6 +16,7 @@ from torch.distributed.pipelining import schedules as torch_schedules
 
 from shoal.errors import UserError
 from shoal.schedule import Action, from_torch_csv, replay, to_torch_csv
+from shoal.schedule._torch_csv import NOT_NEEDED
 from shoal.utils import registry
 
 
@@ -33,7 +34,7 @@ def cells(orders: dict[int, list[Any]]) -> str:
 def torch_single(name: str, k: int, m: int) -> dict[int, list[Any]]:
     """The order that torch states for one stage per rank.
 
-    PyTorch 2.13 states a 1F1B for the last rank whose forward passes are 1 … m, where it runs 0 … m-1: put right here.
+    PyTorch 2.16 states a 1F1B for the last rank whose forward passes are 1 … m, where it runs 0 … m-1: put right here.
     """
     schedule = getattr(torch_schedules, name)
     orders = schedule._get_pipeline_order(SimpleNamespace(_num_stages=k, _n_microbatches=m))
@@ -103,7 +104,11 @@ def test_torch_loads_our_file_and_finds_it_valid(name: str, tmp_path: Path) -> N
 def test_torchs_orders_of_one_stage_per_rank_are_ours(torchs: str, ours: str, k: int, m: int) -> None:
     read = from_torch_csv(cells(torch_single(torchs, k, m)), ranks_of(k))
     assert read.actions == registry.strategy("schedule", ours)(ranks_of(k), m)
-    assert read.left_out in ({}, {"REDUCE_GRAD": k})  # newer versions of PyTorch state it
+    assert read.left_out == {"REDUCE_GRAD": k, "WAIT_REDUCE_GRAD": k}
+
+
+def test_every_kind_of_cell_that_torch_has_is_known() -> None:
+    assert {kind.value for kind in torch_schedules._ComputationType} == {*"FBIW", "OVERLAP_F_B", *NOT_NEEDED}
 
 
 @pytest.mark.parametrize(("k", "v", "m"), [(2, 2, 2), (2, 3, 8), (4, 2, 8), (3, 3, 6), (4, 2, 10), (4, 2, 3)])

@@ -4,7 +4,7 @@ Each row is a rank and each cell is stage, kind and micro-batch: ``2F0`` is the 
 2. Shoal writes the "compute_only" format, to which `_PipelineScheduleRuntime._load_csv` adds the communication, and
 reads both formats.
 
-Two schedules of PyTorch 2.13 fail `replay`: the breadth-first schedule runs backward passes in reverse micro-batch
+Two schedules of PyTorch 2.16 fail `replay`: the breadth-first schedule runs backward passes in reverse micro-batch
 order, and the stated order of the last ``1F1B`` rank numbers micro-batches from 1 although it runs them from 0.
 """
 
@@ -30,6 +30,9 @@ NOT_NEEDED: dict[str, str] = {
     "UNSHARD": "a segment's parameters are always whole",
     "RESHARD": "a segment's parameters are always whole",
     "REDUCE_GRAD": "the synchronisation algorithm decides when gradients or parameters are sent",
+    "WAIT_SEND_F": "a worker waits for its own messages",
+    "WAIT_SEND_B": "a worker waits for its own messages",
+    "WAIT_REDUCE_GRAD": "the synchronisation algorithm waits for its own messages",
 }
 """The cell kinds that are skipped when reading, with the reason."""
 
