@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import sys
 from contextlib import closing
 from dataclasses import replace
 
+import cloudpickle
 import psutil
 import pytest
 
 from shoal.rewards.functions import RewardFailed, RewardFunctions
+from shoal.rewards.pickled import module_text
 from shoal.rewards.process import Call
 
 FUNCTIONS = """
@@ -23,6 +26,7 @@ def undefined(**kwargs): return [float("nan"), 0]
 def short(**kwargs): return [0]
 def scalar(**kwargs): return 1.0
 def needs_column(solution): return solution
+def annotated(completions: ImportedForTypeCheckers): return [len(text) for text in completions]
 
 def chatty(prompts, completions):
     print("a line")
@@ -116,3 +120,28 @@ def test_a_reference_with_a_tool_call_is_earned_only_by_that_call(functions, nam
 
 def test_a_tool_call_in_the_text_of_a_reference_is_no_licence_for_any_json(functions):
     assert functions.rewards("json", call("{}", TAGGED.replace("Oslo", "Lima"), TAGGED, answer=TAGGED)) == [0, 0, 1]
+
+
+def test_annotations_need_not_be_defined(functions):
+    assert functions.rewards("own:annotated", call("four")) == [4]
+
+
+def test_a_function_that_another_python_has_pickled_is_refused_until_its_source_replaces_it(tmp_path):
+    text = module_text(cloudpickle.dumps({"length": lambda completions: [*map(len, completions)]}))
+    minor = sys.version_info.minor
+    as_released = text.replace(f"Python 3.{minor}", "the same Python")
+    texts = {
+        "own": text,
+        "released": as_released,
+        "source": "def length(completions): return [*map(len, completions)]",
+        "newer": text.replace(f"Python 3.{minor}", "Python 3.99"),
+        "older": as_released.replace(f"python3{minor}.zip", "python311.zip"),
+    }
+    for name, content in texts.items():
+        (tmp_path / f"shoal_rewards_{name}.py").write_text(content)
+    with closing(RewardFunctions(tmp_path, 60.0)) as functions:
+        for name in ("own", "released", "source"):
+            assert functions.rewards(f"shoal_rewards_{name}:length", call("four")) == [4]
+        for name, python in {"newer": "3.99", "older": "3.11"}.items():
+            with pytest.raises(RewardFailed, match=f"pickled by Python {python}, .* source of its functions"):
+                functions.rewards(f"shoal_rewards_{name}:length", call("four"))

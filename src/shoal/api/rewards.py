@@ -6,7 +6,6 @@ Like all code, that module stays on this machine.
 
 from __future__ import annotations
 
-import base64
 import hashlib
 import io
 import re
@@ -18,24 +17,11 @@ from types import CodeType
 from typing import Any
 
 from shoal.errors import UserError
+from shoal.rewards.pickled import PREFIX, module_text
 from shoal.utils.files import write_whole
 
 Reward = str | Callable[..., Any]
 Rewards = Reward | Iterable[Reward] | Mapping[Reward, float]
-
-_MODULE = '''\
-"""Reward functions that `shoal.finetune` has pickled. Runs that name them need this file and the same Python."""
-
-import base64
-import pickle
-import sys
-
-sys.path += [folder for folder in {path!r} if folder not in sys.path]
-_PICKLED = """
-{pickled}
-"""
-globals().update(pickle.loads(base64.b64decode(_PICKLED)))
-'''
 
 
 def names_of(rewards: Rewards) -> tuple[str, ...]:
@@ -78,17 +64,17 @@ def _pickled_names(functions: Sequence[Callable[..., Any]]) -> list[str]:
         name = _own_name(function)
         by_name[f"{name}_{len(by_name) + 1}" if name in by_name else name] = function
     try:
-        pickled = base64.encodebytes(cloudpickle.dumps(by_name)).decode()
+        pickled = cloudpickle.dumps(by_name)
     except Exception as error:
         hint = "create such objects inside the function, or put it into a file and import it"
         raise UserError(
             f"a function uses something that cannot be pickled ({error})", key="rewards", hint=hint
         ) from error
-    module = f"shoal_rewards_{_digest([by_name, sys.path])}"
+    module = f"{PREFIX}{_digest([by_name, sys.path])}"
     file = Path(f"{module}.py")
     try:
         if not file.is_file():
-            write_whole(file, _MODULE.format(path=sys.path, pickled=pickled.rstrip()))
+            write_whole(file, module_text(pickled))
     except OSError as error:
         raise UserError(f"cannot write here: {error.strerror}", file=str(file), hint="use another folder") from error
     return [f"{module}:{name}" for name in by_name]

@@ -9,7 +9,6 @@ and answers to one prompt are computed once for as long as they are equal.
 
 from __future__ import annotations
 
-import inspect
 import math
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
@@ -23,6 +22,7 @@ from shoal.models.generate import evaluating
 from shoal.models.losses import logits_of
 from shoal.models.prefix_tree import shared_length
 from shoal.models.sampling import Answer, Prompt, TokenSampler, draw_tokens
+from shoal.utils.imports import parameters_of
 from shoal.utils.transformers_private import adapter_off, attention_implementation
 
 BATCH = 16
@@ -47,7 +47,7 @@ class ModelInterface:
     def __init__(self, model: nn.Module) -> None:
         inner: Any = model.get_base_model() if hasattr(model, "peft_config") else model  # type: ignore[operator]
         self.config: Any = inner.config if hasattr(inner, "can_generate") else None
-        self.arguments = inspect.signature(inner.forward).parameters if self.config is not None else {}
+        self.arguments = parameters_of(inner.forward) if self.config is not None else {}
         self.cache_name = next((name for name in _CACHE_NAMES if name in self.arguments), None)
         self.kind = None if self.config is None else self.config.get_text_config().model_type
         self.settings = getattr(inner, "generation_config", None)

@@ -11,6 +11,7 @@ from torch import nn, optim
 
 from shoal.errors import UserError
 from shoal.utils import registry
+from shoal.utils.imports import parameters_of
 from shoal.utils.schema import nearest
 
 NOT_ELEMENTWISE = {
@@ -94,7 +95,7 @@ def _require_elementwise(name: str, make: Any) -> None:
 
 def _keywords(make: Callable[..., Any]) -> set[str] | None:
     """The keywords that `make` takes; None if it takes any."""
-    parameters = inspect.signature(make).parameters.values()
+    parameters = parameters_of(make).values()
     if any(p.kind is p.VAR_KEYWORD for p in parameters):
         return None
     return {p.name for p in parameters if p.kind is not p.VAR_POSITIONAL}

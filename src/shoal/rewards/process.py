@@ -26,7 +26,8 @@ from typing import Any
 
 from shoal.errors import UserError
 from shoal.rewards.judge import CHECKS, END_OF_REASONING, call_texts, calls_for, references_for, tagged_calls
-from shoal.utils.imports import resolve
+from shoal.rewards.pickled import check_python
+from shoal.utils.imports import parameters_of, resolve
 
 ORPHAN_S = 5.0
 """So long after a deadline the process ends itself, since its parent cannot be there any more."""
@@ -113,7 +114,7 @@ def _message(text: str, calls: list[dict[str, Any]] | None) -> dict[str, Any]:
 def _called(function: Callable[..., Any], call: Call, runner: asyncio.Runner) -> dict[str, Any]:
     """The reply for `function`, which gets those arguments that it takes."""
     arguments = _arguments(call)
-    parameters = inspect.signature(function).parameters
+    parameters = parameters_of(function)
     named = [each for each in parameters.values() if each.kind not in (each.VAR_KEYWORD, each.VAR_POSITIONAL)]
     if missing := [each.name for each in named if each.default is each.empty and each.name not in arguments]:
         offered = ", ".join(["prompts", "completions", "completion_ids", *call.record["columns"]])
@@ -147,6 +148,7 @@ def _reply(name: str, call: Call | None, folder: Path, runner: asyncio.Runner) -
     if name in CHECKS:
         return {"rewards": [] if call is None else _built_in(name, call)}
     try:
+        check_python(name, folder)
         function = resolve(name, key="grpo.rewards", base=folder)
     except UserError as error:
         return {"problem": f"cannot be loaded: {error.problem} ({error.hint})"}

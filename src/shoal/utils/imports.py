@@ -15,6 +15,7 @@ import runpy
 import sys
 import sysconfig
 import traceback
+from annotationlib import Format
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -193,9 +194,14 @@ def _import_file(file: Path) -> ModuleType:
     return sys.modules[name]
 
 
+def parameters_of(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
+    """The parameters of a user's callable, whose annotations may name what is imported only for a type checker."""
+    return inspect.signature(function, annotation_format=Format.FORWARDREF).parameters
+
+
 def _parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
     try:
-        return inspect.signature(function).parameters
+        return parameters_of(function)
     except TypeError, ValueError:  # some callables written in C have no signature
         return {}
 
