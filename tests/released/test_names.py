@@ -20,6 +20,8 @@ from shoal.cli.main import app
 from shoal.errors import UserError
 
 Names = dict[str, dict[str, list[str]]]
+TYPE_VARIABLES = ("shoal.world:T", "shoal.world:T_co")
+"""Recorded with their whole module, but never documented."""
 
 
 @pytest.fixture(params=["bc442e9", "4182ea3", "f373017b", "a50665bc", "81679313", "d72f893e"])
@@ -34,7 +36,8 @@ def none_of(lost: Iterable[tuple[str, str]]) -> None:
 
 
 def test_functions_and_classes_are_there_and_take_the_same_arguments(recorded: Names) -> None:
-    none_of((place, why) for place, said in recorded["python"].items() for why in uncallable(place, said))
+    called = {place: said for place, said in recorded["python"].items() if place not in TYPE_VARIABLES}
+    none_of((place, why) for place, said in called.items() for why in uncallable(place, said))
 
 
 def test_classes_have_the_same_attributes(recorded: Names) -> None:

@@ -85,8 +85,9 @@ def test_fake_modules_are_converted_in_place() -> None:
 
 
 def test_fake_tensors() -> None:
-    with private.FakeTensorMode():
-        fake = torch.empty(2**20, 2**20)
+    bias = torch.ones(1)
+    with private.new_fake_mode():
+        fake = torch.empty(2**20, 2**20) + bias
         with private.unset_fake_temporarily():
             real = torch.ones(1)
     assert isinstance(private.maybe_get_fake_mode(fake), private.FakeTensorMode) and private.is_fake(fake)

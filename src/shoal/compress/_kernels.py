@@ -19,7 +19,9 @@ from numba.cpython.unsafe.numbers import trailing_zeros
 from numba.extending import intrinsic
 from numpy.typing import NDArray
 
-Floats, Bytes, Bits = NDArray[np.float32], NDArray[np.uint8], NDArray[np.int32]
+type Floats = NDArray[np.float32]
+type Bytes = NDArray[np.uint8]
+type Bits = NDArray[np.int32]
 
 _GROUP = 64
 _INFINITY, _MAGNITUDE = 0x7F800000, 0x7FFFFFFF

@@ -152,10 +152,10 @@ class AccumOptimizer(torch.optim.Optimizer):
         for p, window, state in saved:
             _validate_state(p, window, state)
         windows = [group["window"] for group in self.param_groups]
-        super().load_state_dict(state_dict)
+        super().load_state_dict({**state_dict, "state": {}})  # torch would cast it to the parameters' dtype
         for group, window in zip(self.param_groups, windows, strict=True):
             group["window"] = window
-        for p, _, state in saved:  # torch has cast it to the parameter's dtype, and shares its tensors with the source
+        for p, _, state in saved:
             vectors = {name: state[name].to(p.device, _state_dtype(p), copy=True) for name in VECTORS}
             self.state[p] = {"step": state["step"].clone(), "window": state["window"], **vectors}
 

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.utils.tensors import is_base_weight, mark_base_weight
-from shoal.utils.torch_private import FakeTensorMode, fake_parameter, own_parameters
+from shoal.utils.torch_private import FakeTensorMode, fake_parameter, new_fake_mode, own_parameters
 
 Read = Callable[[], Tensor]
 """Returns the values in newly allocated CPU memory."""
@@ -37,7 +37,7 @@ def counted(times: float) -> Iterator[None]:
 @cache
 def mode() -> FakeTensorMode:
     """The mode that all placeholders of a process belong to."""
-    return FakeTensorMode(allow_non_fake_inputs=True)
+    return new_fake_mode()
 
 
 def placeholder(shape: Sequence[int], dtype: torch.dtype, read: Read, *, requires_grad: bool = False) -> nn.Parameter:

@@ -124,6 +124,11 @@ def converting_in_place() -> Iterator[None]:
 # ---------------------------------------------------------------------------------------------------------- tensors
 
 
+def new_fake_mode() -> FakeTensorMode:
+    """A mode in which new tensors are fake, and which also takes real ones as inputs."""
+    return cast(Any, FakeTensorMode)(allow_non_fake_inputs=True)
+
+
 def fake_parameter(mode: FakeTensorMode, shape: Sequence[int], dtype: torch.dtype) -> nn.Parameter:
     """A frozen parameter of `mode`. `nn.Parameter` would take two more of its slow dispatches."""
     with mode:
@@ -184,7 +189,7 @@ def load_without_values(file: Path) -> Any:
     """The content of a ``torch.save`` file in zip format, with tensors that have only a `checkpoint_offset`."""
     if torch.__version__ >= "2.13":
         return torch.load(file, map_location="meta", weights_only=True)
-    with FakeTensorMode():  # older releases record offsets only in this mode, which takes a second to start
+    with new_fake_mode():  # older releases record offsets only in this mode, which takes a second to start
         return torch.load(file, map_location="cpu", weights_only=True)
 
 

@@ -23,6 +23,7 @@ from shoal.utils.torch_private import (
     converting_in_place,
     is_fake,
     maybe_get_fake_mode,
+    new_fake_mode,
     own_buffers,
 )
 
@@ -85,7 +86,7 @@ def collecting_later() -> Iterator[None]:
 @contextmanager
 def mode() -> Iterator[None]:
     """Tensors created in this context are fake."""
-    with FakeTensorMode(allow_non_fake_inputs=True), converting_in_place():
+    with new_fake_mode(), converting_in_place():
         yield
 
 

@@ -24,7 +24,7 @@ from shoal.utils.copies import deep_copy
 from shoal.utils.gpu import in_turn
 from shoal.utils.tensors import is_stand_in, stand_in
 from shoal.utils.torch_private import (
-    FakeTensorMode,
+    new_fake_mode,
     non_persistent_buffers,
     own_buffers,
     own_parameters,
@@ -277,11 +277,11 @@ def _output_like(module: nn.Module, forward: Any, leaves: Sequence[Any], layout:
 
     with in_turn(device), without_dispatch_modes(), torch.no_grad():
         copy = copied()
-        with suppress(Exception), FakeTensorMode(allow_non_fake_inputs=True):
+        with suppress(Exception), new_fake_mode():
             return run()
         copy = copied()
         if _compute_experts_by(copy, "batched_mm"):
-            with suppress(Exception), FakeTensorMode(allow_non_fake_inputs=True):
+            with suppress(Exception), new_fake_mode():
                 return run()
             _compute_experts_by(copy := copied(), "eager")
         return run()

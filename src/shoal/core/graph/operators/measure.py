@@ -17,7 +17,7 @@ from torch import Tensor, fx, nn
 from shoal.core.graph.counting import FlopCount, tensors_in
 from shoal.core.graph.operators.opaque import Opaque
 from shoal.core.graph.operators.trace import ATTENTION, PerSample, Size, Trace, base_name, written_by
-from shoal.utils.torch_private import FakeTensorMode, storage_id
+from shoal.utils.torch_private import new_fake_mode, storage_id
 
 SAMPLES = 4
 LINEAR = "linear"
@@ -91,7 +91,7 @@ class _Pass(fx.Interpreter):
         self._samples = samples
         self._autocast = autocast
         self._batch = batch
-        self._fake = FakeTensorMode(allow_non_fake_inputs=True) if batch is None else nullcontext()
+        self._fake = new_fake_mode() if batch is None else nullcontext()
         self._current = ""
         self._lasting: set[Any] = set()  # storages of parameters and of the batch, which exist anyway
         self._saved: dict[Any, str] = {}  # storage → the node that saved it first
