@@ -1,4 +1,4 @@
-"""Test Shoal with the versions that users get: the newest, the lowest that it declares, and those of Google Colab.
+"""Test Shoal with the versions that users get: the newest, and the lowest that it declares.
 
     make versions
     make versions ARGS="--only lowest --envs ~/shoal-envs"
@@ -10,7 +10,7 @@ marker ``smoke``, and share a pool with this Python.
 One more environment has the libraries that most of unsloth's notebooks pin. It gets only the extra ``open``, which must
 change none of those, and runs the scripts that use `shoal.share`.
 
-This needs micromamba, mamba or conda. The environments are kept for the next time; they take 16 GB.
+This needs micromamba, mamba or conda. The environments are kept for the next time; they take about 10 GB.
 """
 
 # ruff: noqa: T201
@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-from shoal.analysis.doctor.devices import NEWEST_TESTED_TORCH, OLDEST_TORCH, OLDEST_TORCH_FOR_SCRIPTS
+from shoal.analysis.doctor.devices import NEWEST_TESTED_TORCH, OLDEST_TORCH
 
 ROOT = Path(__file__).resolve().parent.parent
 EXTRAS = ("hf", "open")
@@ -39,12 +39,6 @@ PROGRESS = re.compile(
     r"shoal: the answer was cut off .*|"
 )
 """The lines that a command may write to standard error."""
-COLAB = (
-    *("accelerate==1.14.0", "filelock==3.32.3", "huggingface_hub==1.27.0", "networkx==3.6.1", "numba==0.61.2"),
-    *("numpy==2.1.3", "peft==0.20.0", "pillow==11.3.0", "psutil==5.9.5", "pydantic==2.13.4", "rich==13.9.4"),
-    *("safetensors==0.8.0", "tokenizers==0.22.2", "torchao==0.10.0", "transformers==5.15.0", "typer==0.27.1"),
-)
-"""As of August 2026."""
 NOTEBOOK_PINS = ("transformers==4.56.2", "trl==0.22.2", "datasets==4.3.0", "peft==0.17.1")
 SCRIPT_TESTS = ("tests/api/test_sharing.py", "-m", "system", "-k", "test_a_loop or trainer")
 TEST_TOOLS = ("pytest", "pytest-timeout", "pytest-xdist", "hypothesis")
@@ -77,19 +71,17 @@ class Versions:
 
 
 def lowest_bounds() -> tuple[str, ...]:
+    """The last patch of each lowest release."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     declared = project["dependencies"] + [each for extra in EXTRAS for each in project["optional-dependencies"][extra]]
-    return tuple(each.replace(">=", "==") for each in declared if not each.startswith("torch>"))
+    return tuple(re.sub(r">=([\d.]+)", r"==\1.*", each) for each in declared if not each.startswith("torch>"))
 
 
-FOR_SCRIPTS, OLDEST, NEWEST = (
-    f"{major}.{minor}" for major, minor in (OLDEST_TORCH_FOR_SCRIPTS, OLDEST_TORCH, NEWEST_TESTED_TORCH)
-)
+OLDEST, NEWEST = (f"{major}.{minor}" for major, minor in (OLDEST_TORCH, NEWEST_TESTED_TORCH))
 ENVIRONMENTS = {
-    "newest": Versions(python="3.14"),
-    "lowest": Versions(python="3.11", torch=OLDEST, packages=lowest_bounds()),
-    "colab": Versions(python="3.13", torch="2.11", packages=("torch==2.11.*", *COLAB)),
-    "notebooks": Versions(python="3.12", torch=FOR_SCRIPTS, packages=NOTEBOOK_PINS, only_shares=True),
+    "newest": Versions(python="3.15"),
+    "lowest": Versions(python="3.14", torch=OLDEST, packages=lowest_bounds()),
+    "notebooks": Versions(python="3.14", torch=OLDEST, packages=NOTEBOOK_PINS, only_shares=True),
 }
 
 
@@ -131,7 +123,7 @@ def provide(versions: Versions, folder: Path) -> Path:
     python = folder / "bin" / "python"
     if not python.exists():
         packages = [f"python={versions.python}", "pip"]
-        if versions.torch in (FOR_SCRIPTS, OLDEST):  # a small CPU build, which conda-forge lacks for the others
+        if versions.torch == OLDEST:  # a small CPU build, which conda-forge lacks for the newest
             packages.append(f"pytorch-cpu={versions.torch}")
         channel = "--override-channels", "--channel", "conda-forge"
         run(program("micromamba", "mamba", "conda"), "create", "--quiet", "--yes", "-p", folder, *channel, *packages)

@@ -21,7 +21,7 @@ from typing import Any
 
 MISSING = {
     os: "sched_getaffinity sched_setaffinity posix_fallocate posix_fadvise pidfd_open memfd_create eventfd fdatasync"
-    " pipe2 waitid splice copy_file_range getxattr setxattr O_TMPFILE O_DIRECT O_PATH O_NOATIME",
+    " pipe2 splice copy_file_range getxattr setxattr O_TMPFILE O_DIRECT O_PATH O_NOATIME",
     signal: "pidfd_send_signal sigtimedwait sigwaitinfo SIGRTMIN SIGPWR",
     socket: "TCP_KEEPIDLE TCP_QUICKACK TCP_CORK TCP_USER_TIMEOUT TCP_INFO TCP_CONGESTION SO_BINDTODEVICE SO_PEERCRED"
     " SO_MARK MSG_MORE MSG_ERRQUEUE AF_NETLINK AF_PACKET",

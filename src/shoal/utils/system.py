@@ -45,11 +45,9 @@ _SEEKING = threading.Lock()
 
 
 def prepare_process() -> None:
-    """Give one of Shoal's own processes on Windows UTF-8 output and a precise clock. Call it before other imports."""
+    """Give one of Shoal's own processes on Windows UTF-8 output."""
     if not IS_WINDOWS:
         return
-    if time.get_clock_info("monotonic").resolution > 1e-3:  # 16 ms before Python 3.13
-        time.monotonic = time.perf_counter
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and "PYTHONIOENCODING" not in os.environ:
             stream.reconfigure(encoding="utf-8", errors="replace")
@@ -242,7 +240,7 @@ def kill_group(pid: int) -> None:
 
 def has_exited(process: Any) -> bool:
     """Whether a child has exited. It is left unreaped, so that its ID is not reused, if the system allows that."""
-    if sys.platform == "win32" or not hasattr(os, "waitid"):  # macOS before Python 3.13
+    if sys.platform == "win32":
         return process.poll() is not None
     return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
 

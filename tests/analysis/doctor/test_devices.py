@@ -18,8 +18,7 @@ def test_a_healthy_machine_has_nothing_to_mend(machine: Machine) -> None:
 @pytest.mark.parametrize(
     ("machine", "check", "state", "text"),
     [
-        (replace(MACHINE, torch="2.4.1"), "torch", "fail", "Shoal needs 2.10 or newer"),
-        (replace(MACHINE, torch="2.8.0"), "torch", "warn", "the commands need 2.10"),
+        (replace(MACHINE, torch="2.9.1"), "torch", "fail", "Shoal needs 2.10 or newer"),
         (replace(MACHINE, torch="2.14.1"), "torch", "ok", "2.14.1"),
         (replace(MACHINE, torch="3.0.0"), "torch", "note", "newer than 2.16"),
         (replace(MACHINE, torch="nightly"), "torch", "fail", "2.10 or newer"),

@@ -85,7 +85,6 @@ def test_workers_of_an_elastic_run_continue_when_one_fails(
     assert [report.fields["peer"] for report in reports] == ["a"]
 
 
-@pytest.mark.usefixtures("system")
 def test_killed_worker_is_the_cause_and_others_name_it(folder: RunFolder, fake_worker: FakeWorker) -> None:
     """Exit status 3, the killed one first, the witnesses after it."""
     folder.events("b").write_text('{"at":0.1,"kind":"step","step":11,"loss":"0x1p0"}\n{"at":0.2,"kind":"st')
@@ -236,14 +235,6 @@ def test_error_in_the_listener_leaves_no_process(
     lifeline.wait_until_dropped()
 
 
-@pytest.fixture(params=["waitid", "no waitid"])
-def system(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Linux, and macOS before Python 3.13."""
-    if request.param == "no waitid":
-        monkeypatch.delattr(os, "waitid")
-
-
-@pytest.mark.usefixtures("system")
 def test_a_workers_child_processes_end_with_it(folder: RunFolder, fake_worker: FakeWorker, lifeline: Lifeline) -> None:
     """A data-loading process that a worker forgot does not outlive it."""
     command = fake_worker(f"""

@@ -21,7 +21,6 @@ from shoal.utils.installation import pip_command, replace_torch_hint
 from shoal.utils.units import show_bytes
 
 OLDEST_TORCH, NEWEST_TESTED_TORCH = (2, 10), (2, 16)
-OLDEST_TORCH_FOR_SCRIPTS = (2, 8)
 LEAST_MEMORY = 2e9
 _NVIDIA, _DISPLAY = "0x10de", "0x03"
 
@@ -110,11 +109,8 @@ def _torch(machine: Machine) -> Finding:
     version = tuple(map(int, found.groups())) if found else ()
     text = f"torch {machine.torch}, {f'built for {machine.build}' if machine.build else 'CPU build'}"
     oldest, newest = (".".join(map(str, each)) for each in (OLDEST_TORCH, NEWEST_TESTED_TORCH))
-    upgrade = pip_command("install", f"torch>={oldest}")
-    if version < OLDEST_TORCH_FOR_SCRIPTS:
-        return fail("torch", f"{text}: Shoal needs {oldest} or newer", upgrade)
     if version < OLDEST_TORCH:
-        return warn("torch", f"{text}: enough for shoal.share, but the commands need {oldest} or newer", upgrade)
+        return fail("torch", f"{text}: Shoal needs {oldest} or newer", pip_command("install", f"torch>={oldest}"))
     if version > NEWEST_TESTED_TORCH:
         return note("torch", f"{text}: newer than {newest}, the newest that Shoal was tested with")
     return ok("torch", text)
