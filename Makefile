@@ -3,12 +3,13 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
+COMMA := ,
+# $(call if-built,TEXT): nothing after Python 3.14. The extras ray and privacy have no builds there, so their tests skip.
+if-built = $(if $(shell $(BIN)/python -c 'import sys; print("yes" * (sys.version_info < (3, 15)))'),$(1))
 # The tests of GGUF exports need llama.cpp. Without micromamba they use the one on the PATH, or are skipped.
 LLAMA := $(if $(shell command -v micromamba),.llama/bin/llama-completion)
 # The tests of `shoal train --on` need Spark and Ray, and Spark needs Java.
 MANAGERS := $(VENV)/.managers
-# Ray has no build for Python 3.15 yet, so there its tests are skipped.
-RAY = $(shell $(BIN)/python -c 'import sys; print(",ray" if sys.version_info < (3, 15) else "")')
 JAVA := $(if $(or $(JAVA_HOME),$(shell command -v java)),,$(if $(shell command -v micromamba),$(VENV)/java/lib/jvm/bin/java))
 ifneq ($(JAVA),)
 test-system test-all: export JAVA_HOME := $(abspath $(VENV)/java/lib/jvm)
@@ -49,7 +50,7 @@ $(BIN)/uv: constraints.txt | $(BIN)/python
 $(READY): pyproject.toml constraints.txt | $(firstword $(INSTALL))
 	@echo "Installing Shoal into $(VENV) (a few minutes the first time)"
 	@$(INSTALL) --constraint constraints.txt \
-		--editable '.[dev,hf,lightning,tensorboard,open,parquet,datasets,excel,exact,privacy,serve]'
+		--editable '.[$(call if-built,privacy$(COMMA))dev,hf,lightning,tensorboard,open,parquet,datasets,excel,exact,serve]'
 	@$(BIN)/python -c 'import torch._dynamo'
 	@touch $@
 
@@ -58,8 +59,8 @@ $(READY): pyproject.toml constraints.txt | $(firstword $(INSTALL))
 	@micromamba create --quiet --yes --prefix $(abspath .llama) --override-channels --channel conda-forge 'llama.cpp>=9222=cpu*'
 
 $(MANAGERS): $(READY)
-	@echo "Installing Spark$(if $(RAY), and Ray) into $(VENV)"
-	@$(INSTALL) --constraint constraints.txt --editable '.[spark$(RAY)]'
+	@echo "Installing Spark$(call if-built, and Ray) into $(VENV)"
+	@$(INSTALL) --constraint constraints.txt --editable '.[$(call if-built,ray$(COMMA))spark]'
 	@touch $@
 
 $(TRACKERS): | $(firstword $(INSTALL))

@@ -5,6 +5,7 @@ import sys
 import tomllib
 from importlib import metadata
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -19,7 +20,20 @@ from shoal.utils.installation import install_command, pip_command
 ROOT = Path(__file__).parents[2]
 
 
+def in_python(monkeypatch, minor):
+    python = SimpleNamespace(executable=sys.executable, version_info=SimpleNamespace(minor=minor))
+    monkeypatch.setattr(installation, "sys", python)
+
+
+@pytest.mark.parametrize("extra", ["privacy", "ray"])
+def test_an_extra_without_a_build_names_the_python_that_has_one(monkeypatch, extra):
+    in_python(monkeypatch, 15)
+    assert f"the {extra} extra in Python 3.14" in install_command(extra)
+    assert "pip install" in install_command("spark")
+
+
 def test_a_hint_names_the_requirements_of_its_extra(monkeypatch):
+    in_python(monkeypatch, 14)
     monkeypatch.setenv("PATH", "")
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     for extra, requirements in extras.items():

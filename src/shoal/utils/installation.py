@@ -15,6 +15,8 @@ import shoal
 from shoal.utils import commit, system
 
 _AT_COMMIT = " at commit "
+_NEWEST_PYTHON = {"privacy": 14, "ray": 14}
+"""Extra → the last minor version of Python for which all its libraries have builds."""
 
 
 def full_version() -> str:
@@ -39,9 +41,15 @@ def pip_command(action: str, *requirements: str) -> str:
 
 
 def install_command(extra: str) -> str:
-    """The command that installs the libraries of one of Shoal's extras, except those for some platforms only."""
+    """The command that installs the libraries of one of Shoal's extras, except those for some platforms only.
+
+    If they have no builds for this Python, it is advice instead.
+    """
     from importlib import metadata
 
+    minor = sys.version_info.minor
+    if minor > (newest := _NEWEST_PYTHON.get(extra, minor)):
+        return f"install Shoal with the {extra} extra in Python 3.{newest}; the extra has no build for 3.{minor} yet"
     try:
         declared = metadata.requires("shoal") or []
     except metadata.PackageNotFoundError:  # a clone on PYTHONPATH
