@@ -25,7 +25,7 @@ SHORT = {
     "wireless-edge": ("replan_every=4",),
     "fedfnn": ("period=1", "clients=1"),
     "cg-fedllm": ("period=2", "warmup=1", "fit_steps=3"),
-    "feddtl": ("period=2", "supervised_rounds=1", "text_steps=2", "embeddings=4"),
+    "feddtl": ("period=2", "supervised_rounds=1", "text_steps=2", "embeddings=4", "secure=false"),
 }
 IMAGES = """
 name = "tiny"

@@ -47,6 +47,10 @@ def hosted(file: Path, *overrides: str, **how: Any) -> Prepared:
         ('mixing.group=[{parameters="*", name="all-reduce"}]', "mixing.group", "one federated algorithm"),
         ("run.epochs=2", "run.epochs", "write run.steps"),
         ("data.clients.by=shards", "data.clients", "brings its own data"),
+        ("mixing.codec=int8", "mixing.codec", "cannot compress it.* write mixing.secure=false"),
+        ("mixing.clients=1", "mixing.clients", "write mixing.secure=false"),
+        ("mixing.name=fedfnn", "mixing.secure", "single members' updates.* write mixing.secure=false"),
+        ("mixing.name=cg-fedllm", "mixing.secure", "each member's update.* write mixing.secure=false"),
     ],
 )
 def test_what_would_not_keep_the_data_private_is_refused(tiny_job: Path, setting: str, key: str, reason: str) -> None:
@@ -54,11 +58,33 @@ def test_what_would_not_keep_the_data_private_is_refused(tiny_job: Path, setting
         hosted(tiny_job, setting)
 
 
+def test_an_own_algorithm_that_combines_single_updates_must_give_up_secure_aggregation(tiny_job: Path) -> None:
+    (tiny_job.parent / "medians.py").write_text(
+        "from shoal.mixing.federated import Federated, Options\n"
+        "class Median(Federated):\n"
+        "    def aggregate(self, updates, weights, t): ...\n"
+    )
+    with pytest.raises(UserError, match=r"mixing.name: .*`aggregate` .* write mixing.secure=false"):
+        hosted(tiny_job, "mixing.name=medians:Median")
+    assert not hosted(tiny_job, "mixing.name=medians:Median", "mixing.secure=false").job.options["mixing"].secure
+
+
+@pytest.mark.parametrize(("settings", "secure"), [((), True), (("mixing.secure=false", "mixing.codec=int8"), False)])
+def test_a_hosted_run_is_secure_unless_it_says_otherwise_and_resumes_as_it_began(
+    tiny_job: Path, settings: tuple[str, ...], secure: bool
+) -> None:
+    first = hosted(tiny_job, *settings)
+    again = hosted(tiny_job, *settings[1:], resume=True)
+    assert again.folder == first.folder
+    assert [each.job.options["mixing"].secure for each in (first, again)] == [secure] * 2
+    assert ("privacy: secure aggregation" in private_data.protection(again.job)) == secure
+
+
 def test_a_model_that_does_not_fit_is_not_pooled_and_another_plan_is_not_followed(tiny_job: Path) -> None:
     with pytest.raises(UserError, match="splitting the model would send activations of private data"):
         hosted(tiny_job, resources=Resources(memory_bytes=1e3))
     made = hosted(tiny_job)
-    assert (made.job.mixing.name, made.plan.sync[0].mixing) == ("federated", "federated")
+    assert made.plan.sync[0].mixing == {"name": "federated", "secure": True}
     other = replace(made.plan, sync=(replace(made.plan.sync[0], mixing="all-reduce"),))
     with pytest.raises(UserError, match="would send activations or gradients"):
         refuse_unfederated_plan(made.job, other, pooled=False)

@@ -103,7 +103,7 @@ def test_three_sites_fine_tune_and_one_is_killed_in_a_secure_round(
         snapshot_download(SMOL, allow_patterns=["*.json", "*.txt", "model.safetensors"])  # the lab has no way out
     else:
         model = str(save_model(sites.root / "model", "llama", num_hidden_layers=1))
-    chosen = settings(mixing__secure="true", mixing__period=3, data__min_members=3, run__steps=9)
+    chosen = settings(mixing__period=3, data__min_members=3, run__steps=9)
     monkeypatch.setenv("PRELOAD", " ".join(pretrained_modules()))
     host = sites.start("a", "finetune", model, sites.file("a"), "--host", "--private", *chosen)
     reports = until_each(host, "invitation", "waiting")

@@ -146,7 +146,7 @@ def test_resumed_private_run_waits_and_a_site_that_left_gets_the_model(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program], gate: Gate
 ) -> None:
     node_b = machines("node-b")
-    write_job(node_a, "[mixing]\nperiod = 2\n")
+    write_job(node_a, "[mixing]\nperiod = 2\nsecure = false\n")  # a secure round needs two members
     gate.hold(4)
     (node_b.home / "own.txt").write_text("a stitch in time saves nine, and haste makes waste. " * 60)
     started.append(host := node_a.start("host", "job.toml", "--set", "data.private=true", "--name", "a", "--json"))

@@ -109,7 +109,7 @@ def test_a_private_host_that_stops_while_it_waits_keeps_its_invitation(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
     (node_a.home / "job.toml").write_text(JOB + PATIENT)
-    options = ("--set", "data.private=true", "--set", "mixing.secure=true", "--json")
+    options = ("--set", "data.private=true", "--json")
     started.append(host := node_a.start("host", "job.toml", *options))
     invitation = invitation_of(host)
     (command,) = stop(host)["next"]
@@ -121,5 +121,5 @@ def test_a_private_host_that_stops_while_it_waits_keeps_its_invitation(
     (node_b.home / "own.txt").write_text("a text that stays here. " * 60)
     started.append(friend := node_b.start("join", invitation, "--data", "own.txt"))
     line = next(line for line in friend.stdout if "privacy:" in line)
-    assert "privacy: secure aggregation; a round needs at least 2 updates; no differential privacy" in line
+    assert "privacy: secure aggregation; a round needs at least 2 updates, and of only two members each can" in line
     until(host, "step")

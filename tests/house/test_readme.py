@@ -81,8 +81,7 @@ ELSEWHERE = {
     "shoal join INVITATION --allow scores.py:is_brief": (
         "cli/test_rewards.py::test_a_friend_who_allows_the_function_finishes_without_the_host"
     ),
-    "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct a.jsonl --host --private --set data.min_members=3"
-    " --set mixing.secure=true": SITES,
+    "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct a.jsonl --host --private --set data.min_members=3": SITES,
     "shoal join INVITATION --data b.jsonl": SITES,
     "shoal export runs/private-open/1 --out adapter": SITES,
     "shoal join runs/private-open/1": (
@@ -157,7 +156,6 @@ SETUP = {
     "source .venv/bin/activate": "Python's own",
     'python -m pip install -c constraints.txt ".[hf,open]"': "make setup installs these extras in the same way",
     'python -m pip install ".[hf,open]"': "make versions installs a wheel beside other torch releases",
-    'python -m pip install ".[hf,open,privacy]"': "make setup installs these extras",
     "make test": "this run",
     "make site": "CI runs it",
     "shoal pretrain src --time 5m --host --relay public": "make test-readme runs it, with all of the README",

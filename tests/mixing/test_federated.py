@@ -123,6 +123,10 @@ def test_a_secure_round_gives_the_plain_result_also_if_the_aggregator_is_not_sam
     close(trained(secure=True, clients=2), reference(clients=2), 1e-7)
 
 
+def test_a_secure_round_does_not_clamp_large_updates() -> None:
+    close(trained(secure=True, secure_bound=1e-4), reference(), 1e-7)
+
+
 def test_a_member_that_drops_out_of_a_secure_round_is_left_out_of_the_mean() -> None:
     def spoil(tag: Tag, body: Payload) -> Payload:
         return Payload((), 0) if tag.part[-1:] == ("vector",) else body
@@ -137,7 +141,7 @@ def test_a_round_with_too_few_members_sends_no_update(secure: bool) -> None:
     watched = lied_to(member, "p0001", lambda tag, body: sent.append(tag) or body)
     found = trained({"mixing": watched}, secure=secure, min_clients=N + 1)
     assert np.array_equal(found.xs[-1], found.xs[0])
-    assert {tag.part[1] for tag in sent} == {"offer"}
+    assert {tag.part[1] for tag in sent} == ({"bound", "offer"} if secure else {"offer"})
 
 
 @pytest.mark.parametrize(("options", "deviation"), [({}, 0.1), ({"secure": True, "min_clients": 4}, 0.05)])

@@ -27,7 +27,7 @@ DELTAS = ["mixing.name=adaptive", "mixing.period=2"]
 _SETTINGS = {
     "data-parallel": ([], ["mixing.name=all-reduce"], DELTAS),
     "pooled": (["plan.name=equal-compute"], ["plan.name=op-fence"]),
-    "private": ([], [], ["mixing.secure=true"]),
+    "private": ([], [], ["mixing.secure=false"]),
 }
 EXACT_LINKS = "compress.name=none"
 """Without it, a pool rounds its activations in the lab, and also on the loopback of a busy machine."""

@@ -59,6 +59,8 @@ KEPT: Mapping[str, Any] = {
 """Key → the value implied by a stored job from before the key existed; None if there is no such value."""
 KEPT_OPEN = ("mixing.name", "model.adapt.average")
 """Further keys whose defaults an elastic run chooses."""
+KEPT_PRIVATE = ("mixing.secure",)
+"""Further keys whose defaults a run with private data chooses."""
 BATCH_RECIPES = ({"micro": 1, "drop_after": "auto"}, {"micro": 1, "adapt_every": 20})
 """The ``drop-compute`` and ``omnilearn`` recipes. In Shoal 0.1 they replaced the job's whole ``[batch]`` table."""
 
@@ -97,7 +99,7 @@ def resumed(job: Job, stored: Job, *, open: bool = False) -> Job:
     """
     for keep in (_with_stored_options, _with_released_recipe, _with_choices, _with_replaced_batch):
         job = keep(job, stored)
-    for key in (*KEPT, *(KEPT_OPEN if open else ())):
+    for key in (*KEPT, *(KEPT_OPEN if open else ()), *(KEPT_PRIVATE if job.data.private else ())):
         path, unset = tuple(key.split(".")), (None, AUTO) if key in KEPT_OPEN else (None,)
         if job.source.value(path) not in unset or stored.source.value(path) is None:
             continue

@@ -12,6 +12,8 @@ from shoal.utils import registry
 from shoal.utils.units import Seconds, WrongValueError
 
 ADAM_LR = 0.01
+PLAIN_UPDATES = "write mixing.secure=false, which shows each update to the aggregator"
+"""The hint for a setting that secure aggregation excludes."""
 
 
 class Privacy(registry.Options):
@@ -63,18 +65,21 @@ class Options(FeedbackOptions):
         default="none", description="Codec for the mean update that the aggregator sends; `codec` is for the members'."
     )
     secure: bool = Field(
-        default=False, description="Sum the updates with SecAgg+, so that no member sees another's update."
+        default=False,
+        description="Sum the updates with SecAgg+, so that no member sees another's update. A hosted run with"
+        " `data.private` does so unless this is set to false.",
     )
     secure_bound: float = Field(
         default=8.0,
         gt=0,
         allow_inf_nan=False,
-        description="With `secure` and without `privacy`, each value of an update is clamped to ± this.",
+        description="The range of a secure sum, which has 2³⁰ levels. It is doubled until a round's updates fit.",
     )
     secure_timeout: Seconds = Field(
         default=120.0,
         gt=0,
-        description="How long each exchange of a secure round waits for a member. Raise it if uploads take longer.",
+        description="How long each exchange of a secure round waits for a member. The time that all uploads take at"
+        " 5 Mbit/s is added.",
     )
     privacy: Privacy | None = Field(
         default=None,
@@ -89,12 +94,14 @@ class Options(FeedbackOptions):
             raise WrongValueError(why, 'write "int8"', key="broadcast_codec")
         if self.secure and not parse(self.codec).lossless:
             why = "a masked update looks random, so secure aggregation cannot compress it"
-            raise WrongValueError(why, "leave it out; mixing.broadcast_codec still works", key="codec")
+            raise WrongValueError(why, f"use mixing.broadcast_codec instead, or {PLAIN_UPDATES}", key="codec")
         if self.secure and self.fewest < 2:
-            raise WrongValueError("the sum of one update is that update", "write at least 2", key="min_clients")
+            hint = f"write at least 2, or {PLAIN_UPDATES}"
+            raise WrongValueError("the sum of one update is that update", hint, key="min_clients")
         if self.clients is not None and self.clients < self.fewest:
             why = f"every round would be skipped, since it needs {self.fewest} updates"
-            raise WrongValueError(why, f"write at least {self.fewest}", key="clients")
+            other_way = "" if self.min_clients else f", or {PLAIN_UPDATES}"
+            raise WrongValueError(why, f"write at least {self.fewest}{other_way}", key="clients")
         return self
 
     @property

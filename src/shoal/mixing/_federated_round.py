@@ -5,6 +5,9 @@
 3. They send their updates, in the clear or by a secure sum.
 4. The aggregator sends every member the result.
 
+All updates cross the aggregator's link, and so does each member's copy of the mean. Every wait for them is therefore
+longer by the time that this takes at `SLOWEST_BYTES_PER_S`. A member that has failed is noticed much earlier.
+
 Timing-only simulations send no values, so there all sampled members are taken to have an update.
 """
 
@@ -20,7 +23,7 @@ import torch
 
 from shoal.core.decisions import collect, read, to_payload
 from shoal.core.world import Message, Payload, Peer, Tag, World
-from shoal.errors import BadMessage, PeerLost
+from shoal.errors import BadMessage, Late, PeerLost
 
 KIND = "round"
 OFFER = "offer"
@@ -31,6 +34,7 @@ MEAN = "mean"
 """The second element of each message's `Tag.part`."""
 SPENT = -1.0
 """The offer of a member whose privacy budget is spent."""
+SLOWEST_BYTES_PER_S = 5e6 / 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,17 +67,29 @@ class RoundResult:
 
 
 class FederatedRound:
-    """One member's side of the round that ends with step `t`."""
+    """One member's side of the round that ends with step `t`.
 
-    def __init__(self, world: World, peers: Sequence[Peer], t: int) -> None:
+    Args:
+        nbytes: the size of an update.
+    """
+
+    def __init__(self, world: World, peers: Sequence[Peer], t: int, nbytes: float) -> None:
         self._world = world
         self.peers = peers
         self.t = t
         self.aggregator = peers[0]
         self.aggregates = world.me == self.aggregator
+        self.transfer_s = len(peers) * nbytes / SLOWEST_BYTES_PER_S
+        """The time that is allowed for the members' updates, and again for the broadcast."""
 
     def tag(self, what: str) -> Tag:
         return Tag(KIND, self.t, (self._world.members.epoch, what))
+
+    async def receive(self, what: str, source: Peer, *, extra_s: float = 0.0) -> Message:
+        """A message that may take `transfer_s` and `extra_s` longer than the job's deadline."""
+        with suppress(Late):
+            return await self._world.recv(self.tag(what), source=source, within=self.transfer_s + extra_s)
+        return await self._world.recv(self.tag(what), source=source)
 
     async def offer(
         self, weight: float, *, fewest: int, sampled: Sequence[Peer], early: bool = False
@@ -124,13 +140,13 @@ class FederatedRound:
         message = None if mean is None else Message(self.aggregator, self.tag(MEAN), mean)
         return RoundResult(updates, spent, message, tuple(compress(self.peers, flags)))
 
-    async def result(self, *, fewest: int, sampled: Sequence[Peer]) -> RoundResult:
-        """As any other member, wait for the result."""
+    async def result(self, *, fewest: int, sampled: Sequence[Peer], extra_s: float) -> RoundResult:
+        """As any other member, wait for the result. The aggregator may wait for `extra_s` besides the updates."""
         world = self._world
-        message = await world.recv(self.tag(RESULT), source=self.aggregator)
+        message = await self.receive(RESULT, self.aggregator, extra_s=extra_s)
         assumed = torch.tensor([len(sampled), 0, len(sampled) >= fewest, *self._flags(sampled)])
         updates, spent, follows, *flags = (read(message, assumed) if world.numeric else assumed).tolist()
-        mean = await world.recv(self.tag(MEAN), source=self.aggregator) if follows else None
+        mean = await self.receive(MEAN, self.aggregator) if follows else None
         return RoundResult(updates, spent, mean, tuple(compress(self.peers, flags)))
 
     def _flags(self, contributors: Sequence[Peer]) -> list[bool]:
@@ -140,7 +156,7 @@ class FederatedRound:
     async def broadcast(self, what: str, body: Payload | None) -> Message:
         """The aggregator's `body`, at every member."""
         if body is None:
-            return await self._world.recv(self.tag(what), source=self.aggregator)
+            return await self.receive(what, self.aggregator)
         for task in [self._world.spawn(self._send(peer, what, body), KIND) for peer in self.peers[1:]]:
             await task
         return Message(self.aggregator, self.tag(what), body)

@@ -28,6 +28,7 @@ from shoal.mixing import federated
 from shoal.mixing._autoencoder import Pieces, autoencoder, blank_encoder
 from shoal.mixing._base import options_of
 from shoal.mixing._encoding import tensors_of
+from shoal.mixing._federated_options import PLAIN_UPDATES
 from shoal.mixing._federated_round import FederatedRound
 from shoal.mixing._perceptron import Perceptron
 from shoal.mixing._protocol import Context
@@ -51,7 +52,7 @@ class Options(federated.Options):
     def _can_decode(self) -> Self:
         if self.secure:
             why = "the aggregator decodes each member's update, which secure aggregation hides"
-            raise WrongValueError(why, 'leave it out, or write mixing.name = "federated"', key="secure")
+            raise WrongValueError(why, PLAIN_UPDATES, key="secure")
         if self.latent > self.chunk:
             raise WrongValueError("it exceeds mixing.chunk", f"write at most {self.chunk}", key="latent")
         return self

@@ -57,10 +57,10 @@ class Options(federated.Options):
 
     @model_validator(mode="after")
     def _sends_embeddings(self) -> Self:
-        for key in ("secure", "privacy"):
+        for key, remedy in (("secure", "write mixing.secure=false"), ("privacy", "leave it out")):
             if getattr(self, key):
                 why = "members send the embeddings and labels of single images, which this would not protect"
-                raise WrongValueError(why, 'leave it out, or write mixing.name = "federated"', key=key)
+                raise WrongValueError(why, f'{remedy}, or mixing.name = "federated"', key=key)
         if self.codec != "none":
             why = "members send their adapters and embeddings uncompressed"
             raise WrongValueError(why, "leave it out; mixing.broadcast_codec still works", key="codec")

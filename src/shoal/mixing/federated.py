@@ -23,13 +23,15 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
-from importlib import import_module
 
 import torch
 from torch import Tensor
 
 from shoal.compress import parse
+from shoal.core.decisions import decide_at_leader
 from shoal.core.privacy.noise import Budget, clipped, gaussian
+from shoal.core.privacy.secagg import TooFewClients
+from shoal.core.privacy.secure_sum import EXCHANGES, from_integers, secure_sum, to_integers
 from shoal.core.state import Block, transfer
 from shoal.core.world import Message, Payload, Peer, Work
 from shoal.errors import Diverged
@@ -55,6 +57,8 @@ ROUND_VECTORS = 3
 """The global model, and at the end of a round an update and the mean."""
 NOISE_DEVIATIONS = 10
 """A secure sum of noisy updates has room for this many standard deviations."""
+MOST_DOUBLINGS = 128
+"""Of the range of a secure sum; it then holds every float32."""
 OVERWHELMING_NOISE = 100
 """The user is warned if the noise in a mean has this many times the norm of the largest update."""
 Aggregate = tuple[Sequence[Peer], Tensor | None]
@@ -161,7 +165,7 @@ class Federated(BaseMixing):
 
     async def open(self, done: int) -> int:
         """Make this member's model the global one, unless there is one. Returns the step at which that was made."""
-        work = Work("round", touched_bytes=2.0 * self.shared.nbytes, lane="update", slow=self.options.secure)
+        work = Work("round", touched_bytes=2.0 * self.shared.nbytes, lane="update")
         self._closed, self._trained = await self.world.run(partial(self._open, done), work, timing=(done, False))
         return self._closed
 
@@ -169,7 +173,7 @@ class Federated(BaseMixing):
         """Begin an epoch after `done` steps, and complete a round that a failure has interrupted."""
         closed = await self.open(done)
         await self._check_budget()
-        self._warn_of_noise()
+        self._warn_of_small_group()
         if closed < self._last_end(done):
             await self._close_round(done - 1)
 
@@ -182,8 +186,6 @@ class Federated(BaseMixing):
         return done if done == self.context.steps else done - done % self.options.period
 
     def _open(self, done: int) -> tuple[int, bool]:
-        if self.options.secure:
-            import_module("shoal.core.privacy.secure_sum")  # reports a missing library before the first round
         closed = self.shared.number(CLOSED)
         if closed is None:
             self.shared.write(GLOBAL, self.shared.gather(lambda block: block.x))
@@ -247,22 +249,24 @@ class Federated(BaseMixing):
 
     async def _close_round(self, t: int) -> None:
         options = self.options
-        round_ = FederatedRound(self.world, self.peers, t)
+        round_ = FederatedRound(self.world, self.peers, t, max(self.shared.nbytes, 4 * self.shared.numel))
         self.pending = {}
         weight = SPENT if self._spent else self.weight() if self._trained else 0.0
         early = self.uploads_early and options.fewest == 1
-        invitation = await round_.offer(weight, fewest=options.fewest, sampled=self.clients(t), early=early)
         secure = options.secure and self.world.numeric
+        combine = partial(self._secure_mean, await self._bound(round_)) if secure else self._plain_mean
+        invitation = await round_.offer(weight, fewest=options.fewest, sampled=self.clients(t), early=early)
         # All invited members are now here, so none can be interrupted in its local steps while the others wait for it.
         with self.world.undisturbed() if secure and (invitation.share or invitation.weights) else nullcontext():
             update = await self._release(t) if invitation.share else None
-            contributors, mean = await (self._secure_mean if secure else self._plain_mean)(round_, invitation, update)
+            contributors, mean = await combine(round_, invitation, update)
             if round_.aggregates:
                 body = None if mean is None else await self._encode_broadcast(mean, t)
                 count = len(contributors) if invitation.weights else invitation.offers
                 result = await round_.announce(count, invitation.spent, body, contributors)
             else:
-                result = await round_.result(fewest=options.fewest, sampled=self.clients(t))
+                extra_s = len(EXCHANGES) * options.secure_timeout if secure else 0.0
+                result = await round_.result(fewest=options.fewest, sampled=self.clients(t), extra_s=extra_s)
             await self.compute("round", partial(self._apply, result, t), 8.0 * self.shared.nbytes)
         self._closed = t + 1
         self._trained = False
@@ -295,9 +299,11 @@ class Federated(BaseMixing):
         privacy = self.options.privacy
         return privacy.noise * privacy.clip / math.sqrt(options.fewest if options.secure else 1) if privacy else 0.0
 
-    def _warn_of_noise(self) -> None:
+    def _warn_of_small_group(self) -> None:
         privacy = self.options.privacy
         members = min(self.options.clients or len(self.peers), len(self.peers))
+        if self.options.secure and members == self.options.fewest == 2:
+            self.warnings.append("a round has only two members, so each can infer the other's update from their mean")
         if privacy is None or members < self.options.fewest:
             return
         ratio = self._noise_deviation / privacy.clip * math.sqrt(self.shared.numel / members)
@@ -323,7 +329,7 @@ class Federated(BaseMixing):
                 await world.send(round_.aggregator, tag, body)
         if not invitation.weights:
             return (), None
-        messages = {peer: messages.get(peer) or await world.recv(tag, source=peer) for peer in invitation.weights}
+        messages = {peer: messages.get(peer) or await round_.receive(UPDATE, peer) for peer in invitation.weights}
 
         def mean() -> Tensor:
             return self.aggregate(
@@ -334,30 +340,36 @@ class Federated(BaseMixing):
         work = Work("round", touched_bytes=touched, lane="update", slow=self.runs_networks)
         return [*messages], await world.run(mean, work, timing=shared.like)
 
+    async def _bound(self, round_: FederatedRound) -> float:
+        """The range of a secure sum, which no value of any update exceeds.
+
+        Members reveal only how often ``secure_bound`` must be doubled for their update, which is rarely needed.
+        """
+        options = self.options
+        if options.privacy:
+            return options.privacy.clip + NOISE_DEVIATIONS * self._noise_deviation
+
+        def doublings() -> int:
+            largest = float(self.make_update(round_.t).abs().max()) if self._trained else 0.0
+            return max(0, math.frexp(largest / options.secure_bound)[1])  # 0 unless it is finite
+
+        own = torch.tensor([await self.compute("round", doublings, 3.0 * self.shared.nbytes)])
+        most = await decide_at_leader(self.world, self.peers, round_.tag("bound"), own, lambda each: max(each, key=int))
+        return math.ldexp(options.secure_bound, int(most.clamp(0, MOST_DOUBLINGS)))
+
     async def _secure_mean(
-        self, round_: FederatedRound, invitation: RoundInvitation, update: Tensor | None
+        self, bound: float, round_: FederatedRound, invitation: RoundInvitation, update: Tensor | None
     ) -> Aggregate:
         """As `_plain_mean`, but no update is ever unmasked."""
-        from shoal.core.privacy.secagg import TooFewClients
-        from shoal.core.privacy.secure_sum import from_integers, secure_sum, to_integers
-
         options = self.options
         shared = self.shared
         weights = invitation.weights
         if update is None and not weights:
             return (), None
-        bound = (
-            options.privacy.clip + NOISE_DEVIATIONS * self._noise_deviation if options.privacy else options.secure_bound
-        )
-
-        def quantise(update: Tensor) -> Tensor:
-            if float(update.abs().max()) > bound:
-                self.warnings.append(
-                    f"the update of {self.world.me} is clamped to ±{bound:g}; raise mixing.secure_bound"
-                )
-            return to_integers(update, bound, invitation.share)
-
-        vector = None if update is None else await self.compute("round", partial(quantise, update), 4.0 * shared.nbytes)
+        vector = None
+        if update is not None:
+            quantise = partial(to_integers, update, bound, invitation.share)
+            vector = await self.compute("round", quantise, 4.0 * shared.nbytes)
         try:
             found = await secure_sum(
                 self.world,
@@ -367,6 +379,7 @@ class Federated(BaseMixing):
                 server=round_.aggregator,
                 clients=list(weights),
                 within=options.secure_timeout,
+                upload_s=round_.transfer_s,
                 fewest=options.fewest,
             )
         except TooFewClients:
@@ -376,7 +389,7 @@ class Federated(BaseMixing):
         total, contributors = found
         scale = sum(weights.values()) / sum(weights[peer] for peer in contributors)
         mean = await self.compute(
-            "round", lambda: from_integers(total, bound).mul_(scale).to(shared.like), 3.0 * shared.nbytes
+            "round", lambda: from_integers(total, bound * scale, shared.dtype).to(shared.like), 3.0 * shared.nbytes
         )
         return [*contributors], mean
 

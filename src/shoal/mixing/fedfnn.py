@@ -39,6 +39,7 @@ from shoal.core.world import Peer
 from shoal.errors import UserError
 from shoal.mixing import federated
 from shoal.mixing._base import options_of
+from shoal.mixing._federated_options import PLAIN_UPDATES
 from shoal.mixing._federated_round import FederatedRound
 from shoal.mixing._merge import weighted_mean
 from shoal.mixing._perceptron import Perceptron, fit
@@ -77,7 +78,7 @@ class Options(federated.Options):
     def _sees_updates(self) -> Self:
         if self.secure:
             why = "the predictor learns from single members' updates, which secure aggregation hides"
-            raise WrongValueError(why, 'leave it out, or write mixing.name = "federated"', key="secure")
+            raise WrongValueError(why, PLAIN_UPDATES, key="secure")
         return self
 
 

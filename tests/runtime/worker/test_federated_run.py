@@ -241,6 +241,24 @@ def test_a_lone_member_skips_its_secure_rounds(make_job: MakeJob) -> None:
     assert len({report.fields["loss"] for report in reports if report.kind == "eval"}) == 1
 
 
+@pytest.mark.parametrize("members", [2, 3])
+def test_two_members_are_told_that_each_can_infer_the_update_of_the_other(make_job: MakeJob, members: int) -> None:
+    _, reports = simulate(make_job(*RUN, "run.steps=4", federated("secure=true")), members)
+    assert sum("each can infer the other's update" in text for text in notes(reports)) == (2 if members == 2 else 0)
+
+
+@pytest.mark.parametrize("secure", [True, False])
+def test_a_round_may_take_longer_than_the_deadlines_if_its_updates_are_large(make_job: MakeJob, secure: bool) -> None:
+    """The links have 5 Mbit/s, and one member is not sampled, so it only waits."""
+    options = federated(f'secure={str(secure).lower()}, secure_timeout="10 ms", clients=3')
+    job = make_job(*RUN, "run.steps=4", 'run.wait_deadline="20 ms"', options)
+    cluster = flat(4, latency=1e-3, bandwidth=5e6 / 8, flops=7e10, memory_bandwidth=2e10)
+    outcomes = rehearse(job, cluster, planning.plan(job, crowd(4))).or_raise().outcomes
+    fast = simulate(make_job(*RUN, "run.steps=4", federated("clients=3")), 4)[0].outcomes["p0000"]
+    assert outcomes["p0000"].seconds > 0.1 and len({outcome.digest for outcome in outcomes.values()}) == 1
+    assert outcomes["p0000"].eval_loss == pytest.approx(fast.eval_loss, abs=1e-4)
+
+
 def test_a_joiner_with_other_rounding_is_not_sent_the_untrained_tensors_of_a_member(
     make_job: MakeJob, wire: Wire
 ) -> None:
@@ -278,16 +296,13 @@ def test_a_member_that_returns_under_another_name_or_in_another_folder_keeps_its
     assert ledger_of(second, "bern-7fq2mxak").read() == {1.0: 5}
 
 
-@pytest.mark.parametrize(
-    ("options", "module"), [("secure=true", "Crypto"), ("privacy={clip=1, noise=1, epsilon=1}", "dp_accounting")]
-)
 def test_a_joiner_without_the_privacy_extra_gets_an_error_that_names_it(
-    make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, options: str, module: str
+    make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fitting, "_is_installed", lambda name: name != module)
-    fitting.check_extras(make_job(federated()))
-    with pytest.raises(UserError, match=r"the privacy extra; .*pip install .*pycryptodome"):
-        fitting.check_extras(make_job(federated(options)))
+    monkeypatch.setattr(fitting, "_is_installed", lambda name: name != "dp_accounting")
+    fitting.check_extras(make_job(federated("secure=true")))
+    with pytest.raises(UserError, match=r"the privacy extra; .*pip install .*dp-accounting"):
+        fitting.check_extras(make_job(federated("privacy={clip=1, noise=1, epsilon=1}")))
 
 
 @pytest.mark.parametrize("seed", some(range(20), 1))
@@ -307,3 +322,22 @@ def test_secure_rounds_survive_any_mix_of_faults(make_job: MakeJob, seed: int) -
     assert len(stayed) >= 3 and {(outcome.step, outcome.digest) for outcome in stayed} == {(18, stayed[0].digest)}
     assert stayed[0].eval_loss is not None and stayed[0].eval_loss < 5.4
     assert max(outcome.seconds for outcome in stayed) < 10  # nobody has waited for a deadline
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_thirty_members_that_come_and_go_lose_no_secure_round(make_job: MakeJob, seed: int) -> None:
+    random = Random(seed)
+    names = [f"p{number:04}" for number in range(32)]
+    gone = random.sample(names[:30], 6)
+    faults = [Crash(peer, random.uniform(0.1, 2.0), silent=random.random() < 0.5) for peer in gone[:4]]
+    faults += [Part(peer, random.uniform(0.1, 2.0)) for peer in gone[4:]]
+    faults += [Arrive(peer, random.uniform(0.1, 1.0)) for peer in names[30:]]
+    job = make_job(*RUN, "run.steps=16", "batch.size=32", federated("secure=true"))
+    reports = list[Report]()
+    cluster = flat(32, latency=0.02, bandwidth=20e6 / 8, flops=7e7, memory_bandwidth=2e8)
+    done = rehearse(job, cluster, planning.plan(job, crowd(30)), faults=faults, tell=reports.append, open=True)
+    stayed = [done.outcomes[peer] for peer in names if peer not in gone]
+    assert {(outcome.step, outcome.digest) for outcome in stayed} == {(16, stayed[0].digest)}
+    assert not any("skipped" in text for text in notes(reports))
+    assert stayed[0].eval_loss is not None and stayed[0].eval_loss < 5.4 and stayed[0].seconds < 60

@@ -1,31 +1,28 @@
-"""The cryptography of secure aggregation, at 128 bits of security, all from PyCryptodome."""
+"""The cryptography of secure aggregation, at 128 bits of security.
+
+All of it is from ``cryptography``, except for Shamir's secret sharing, which only PyCryptodome has.
+"""
 
 from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping
-from typing import Any
 
 import numpy as np
+from Crypto.Protocol.SecretSharing import Shamir
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from numpy.typing import NDArray
-
-from shoal.errors import UserError
-from shoal.utils.installation import install_command
 
 SEED_BYTES = 16
 """The size of every secret: that of one element of the field in which secrets are shared."""
-_NONCE_BYTES, _TAG_BYTES = 12, 16
-
-try:
-    from Crypto.Cipher import AES
-    from Crypto.Hash import SHA256
-    from Crypto.Protocol import DH
-    from Crypto.Protocol.KDF import HKDF
-    from Crypto.Protocol.SecretSharing import Shamir
-except ImportError as error:
-    raise UserError(
-        "secure aggregation needs PyCryptodome", key="mixing.secure", hint=install_command("privacy")
-    ) from error
+PIECE = 1 << 16
+"""The values of a mask that are in memory at a time."""
+_NONCE_BYTES = 12
 
 
 def new_seed() -> bytes:
@@ -37,8 +34,8 @@ class KeyPair:
 
     def __init__(self, seed: bytes) -> None:
         self.seed = seed
-        self._private = DH.import_x25519_private_key(_derive(seed, b"private key", 32))
-        self.public: bytes = self._private.public_key().export_key(format="raw")
+        self._private = X25519PrivateKey.from_private_bytes(_derive(seed, b"private key", 32))
+        self.public = self._private.public_key().public_bytes_raw()
 
     def agree(self, public: bytes, purpose: bytes) -> bytes:
         """The secret that this pair shares with the owner of `public`, for one `purpose`.
@@ -46,31 +43,35 @@ class KeyPair:
         Raises:
             ValueError: `public` is not a valid key.
         """
-        theirs = DH.import_x25519_public_key(public)
-        return DH.key_agreement(static_priv=self._private, static_pub=theirs, kdf=lambda z: _derive(z, purpose))
+        return _derive(self._private.exchange(X25519PublicKey.from_public_bytes(public)), purpose)
 
 
-def _derive(secret: bytes, purpose: bytes, size: int = SEED_BYTES) -> Any:
-    return HKDF(secret, size, b"shoal secure aggregation", SHA256, context=purpose)
+def _derive(secret: bytes, purpose: bytes, size: int = SEED_BYTES) -> bytes:
+    return HKDF(SHA256(), size, salt=b"shoal secure aggregation", info=purpose).derive(secret)
 
 
-def mask(seed: bytes, numel: int) -> NDArray[np.uint32]:
-    """`numel` pseudo-random integers: the key stream of AES in counter mode."""
-    return np.frombuffer(AES.new(seed, AES.MODE_CTR, nonce=b"").encrypt(bytes(4 * numel)), "<u4")
+def add_mask(vector: NDArray[np.uint32], seed: bytes, *, subtract: bool = False) -> None:
+    """Add pseudo-random integers to `vector`, in place and modulo 2³²: the key stream of AES in counter mode."""
+    stream = Cipher(algorithms.AES(seed), modes.CTR(bytes(16))).encryptor()
+    zeros = bytes(4 * min(PIECE, vector.size))
+    operation = np.subtract if subtract else np.add
+    for start in range(0, vector.size, PIECE):
+        piece = vector[start : start + PIECE]
+        operation(piece, np.frombuffer(stream.update(zeros), "<u4", piece.size), out=piece)
 
 
 def encrypt(key: bytes, content: bytes, context: bytes) -> bytes:
     """AES-GCM; `context` is authenticated but not sent."""
     nonce = secrets.token_bytes(_NONCE_BYTES)
-    encrypted, tag = AES.new(key, AES.MODE_GCM, nonce=nonce).update(context).encrypt_and_digest(content)
-    return nonce + tag + encrypted
+    return nonce + AESGCM(key).encrypt(nonce, content, context)
 
 
 def decrypt(key: bytes, message: bytes, context: bytes) -> bytes:
     """Raises: ValueError: it was changed, or encrypted with another key or context."""
-    nonce, tag = message[:_NONCE_BYTES], message[_NONCE_BYTES : _NONCE_BYTES + _TAG_BYTES]
-    cipher = AES.new(key, AES.MODE_GCM, nonce=nonce).update(context)
-    return cipher.decrypt_and_verify(message[_NONCE_BYTES + _TAG_BYTES :], tag)
+    try:
+        return AESGCM(key).decrypt(message[:_NONCE_BYTES], message[_NONCE_BYTES:], context)
+    except InvalidTag:
+        raise ValueError("the MAC check of a share has failed") from None
 
 
 def share(secret: bytes, threshold: int, count: int) -> list[bytes]:

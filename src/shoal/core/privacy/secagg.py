@@ -59,11 +59,6 @@ def harary(clients: Sequence[str]) -> dict[str, list[str]]:
     }
 
 
-def _sign(client: str, other: str) -> np.uint32:
-    """1 or -1 modulo 2³², opposite for the two ends of a pair."""
-    return np.uint32(1 if client < other else 2**32 - 1)
-
-
 class Client:
     """One client in one round. Call its methods once each, in order. They raise `ValueError` on invalid input.
 
@@ -109,11 +104,12 @@ class Client:
             raise ValueError("shares from a client that is no neighbour")
         if len(received) + 1 < threshold(len(self._neighbours)):
             raise TooFewClients(f"only {len(received)} of {len(self._channels)} neighbours have sent their shares")
-        masked = vector + primitives.mask(self._own_seed, vector.size)
+        masked = vector.copy()
+        primitives.add_mask(masked, self._own_seed)
         for other, message in received.items():
             self._held[other] = primitives.decrypt(self._channels[other], message, _route(other, self._name))
             pairwise = self._masking.agree(self._neighbours[other][1], _MASKING)
-            masked += _sign(self._name, other) * primitives.mask(pairwise, vector.size)
+            primitives.add_mask(masked, pairwise, subtract=self._name > other)
         return masked
 
     def reveal(self, survivors: Collection[str]) -> dict[str, bytes]:
@@ -188,14 +184,14 @@ class Server:
         for client in sorted(self._sharing):
             partners = [other for other in self._graph[client] if other in self._survivors]
             if client in self._survivors:
-                self._total -= primitives.mask(self._secret(client, revealed), self._total.size)
+                primitives.add_mask(self._total, self._secret(client, revealed), subtract=True)
             elif partners:
                 pair = KeyPair(self._secret(client, revealed))
                 if pair.public != self._keys[client][1]:
                     raise ValueError(f"the shares of {client} do not give its key")
                 for other in partners:
                     pairwise = pair.agree(self._keys[other][1], _MASKING)
-                    self._total += _sign(client, other) * primitives.mask(pairwise, self._total.size)
+                    primitives.add_mask(self._total, pairwise, subtract=client > other)
         return Sum(self._total, tuple(sorted(self._survivors)))
 
     def _secret(self, client: str, revealed: Mapping[str, Mapping[str, bytes]]) -> bytes:

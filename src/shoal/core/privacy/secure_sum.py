@@ -22,6 +22,8 @@ EXCHANGES = ("keys", "shares", "vector", "reveal")
 """The last element of the `Tag.part` of each exchange's messages."""
 LEVELS = 1 << 30
 """The integer that stands for the bound of `to_integers`. Half of the range is left for rounding errors."""
+_PIECE = 1 << 20
+"""The values that are in float64 at a time."""
 _INVALID = (ValueError, TypeError, LookupError, AttributeError)
 
 
@@ -30,12 +32,18 @@ def to_integers(x: Tensor, bound: float, weight: float = 1.0) -> Tensor:
 
     Vectors whose weights add up to at most 1 can be summed without an overflow, with an error of `bound` / 2³¹ each.
     """
-    return x.detach().cpu().double().clamp(-bound, bound).mul_(weight * LEVELS / bound).round_().to(torch.int32)
+    integers = torch.empty(x.shape, dtype=torch.int32)
+    for piece, target in zip(x.detach().split(_PIECE), integers.split(_PIECE), strict=True):
+        target.copy_(piece.cpu().double().clamp(-bound, bound).mul_(weight * LEVELS / bound).round_())
+    return integers
 
 
-def from_integers(total: Tensor, bound: float) -> Tensor:
-    """The float64 value of a sum of `to_integers`."""
-    return total.double() * (bound / LEVELS)
+def from_integers(total: Tensor, bound: float, dtype: torch.dtype = torch.float64) -> Tensor:
+    """The value of a sum of `to_integers`."""
+    values = torch.empty(total.shape, dtype=dtype)
+    for piece, target in zip(total.split(_PIECE), values.split(_PIECE), strict=True):
+        target.copy_(piece.double() * (bound / LEVELS))
+    return values
 
 
 async def secure_sum(
@@ -47,6 +55,7 @@ async def secure_sum(
     server: Peer,
     clients: Sequence[Peer],
     within: float,
+    upload_s: float = 0.0,
     fewest: int = 2,
 ) -> tuple[Tensor, tuple[Peer, ...]] | None:
     """Sum the clients' vectors at `server`, which may be a client too. All of them call this with the same arguments.
@@ -56,6 +65,7 @@ async def secure_sum(
     Args:
         vector: this client's `numel` values, as int32; None at a server that is no client.
         within: seconds that the server waits in each exchange. The first includes the wait for slower clients.
+        upload_s: further seconds that it waits for the vectors.
         fewest: no sum of fewer vectors is unmasked.
 
     Returns:
@@ -68,10 +78,11 @@ async def secure_sum(
     own = None if vector is None else _ClientSide(world, vector, fewest)
     with world.undisturbed():  # a failure would otherwise abort the round that is built to survive it
         if world.me == server:
-            total = await _ServerSide(world, tag, own, within).sum(clients, Server(numel, fewest=fewest), numel)
+            side = _ServerSide(world, tag, own, within)
+            total = await side.sum(clients, Server(numel, fewest=fewest), numel, upload_s)
             return torch.from_numpy(total.vector.view(np.int32)), total.contributors
         assert own is not None, "a client needs a vector"
-        await _take_part(world, tag, own, server, within)
+        await _take_part(world, tag, own, server, 3 * within + upload_s)
         return None
 
 
@@ -124,7 +135,7 @@ async def _take_part(world: World, tag: Tag, own: _ClientSide, server: Peer, wit
     """A client's round. An empty request says that the round goes on without it, or not at all."""
     await world.send(server, _tag(tag, EXCHANGES[0]), await own.answer(EXCHANGES[0], {}))
     for exchange in EXCHANGES[1:]:
-        request = read(await world.recv(_tag(tag, exchange), source=server, within=3 * within), Request())
+        request = read(await world.recv(_tag(tag, exchange), source=server, within=within), Request())
         if not request:
             return
         try:
@@ -143,7 +154,7 @@ class _ServerSide:
         """The clients that expect another request."""
         self._next = 0
 
-    async def sum(self, clients: Sequence[Peer], server: Server, numel: int) -> Sum:
+    async def sum(self, clients: Sequence[Peer], server: Server, numel: int, upload_s: float) -> Sum:
         world, like = self._world, torch.empty(numel, dtype=torch.int32)
         work = Work("secure sum", touched_bytes=3.0 * like.nbytes, lane="update", slow=True)
 
@@ -163,7 +174,7 @@ class _ServerSide:
                 c: {name: [key.hex() for key in pair] for name, pair in near.items()} for c, near in graph.items()
             }
             routed = server.route(await self._exchange(public, secrets))
-            await self._exchange({client: _hex(shares) for client, shares in routed.items() if shares}, add)
+            await self._exchange({client: _hex(shares) for client, shares in routed.items() if shares}, add, upload_s)
             survivors = server.survivors()
             revealed = await self._exchange({client: {"survivors": survivors} for client in survivors}, secrets)
         except TooFewClients:
@@ -184,12 +195,12 @@ class _ServerSide:
         self._waiting = set(requests)
 
     async def _exchange[T](
-        self, requests: Mapping[Peer, Request], parse: Callable[[Message], Awaitable[T]]
+        self, requests: Mapping[Peer, Request], parse: Callable[[Message], Awaitable[T]], upload_s: float = 0.0
     ) -> dict[Peer, T]:
         world, exchange, answers = self._world, EXCHANGES[self._next], dict[Peer, T]()
         await self._request(requests)
         self._next += 1
-        tag, deadline = _tag(self._tag, exchange), world.now() + self._within
+        tag, deadline = _tag(self._tag, exchange), world.now() + self._within + upload_s
         for client in _own_first(requests, world.me):
             try:
                 if client == world.me and self._own is not None:

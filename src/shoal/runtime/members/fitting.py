@@ -52,9 +52,7 @@ def check_extras(job: Job) -> None:
     if job.run.tensorboard and not _is_installed("tensorboard"):
         hint = f"{install_command('tensorboard')}, then repeat `shoal join`"
         raise UserError("this run needs what is not installed here: tensorboard", hint=hint)
-    mixing = job.mixing.extra
-    private = {"Crypto": mixing.get("secure"), "dp_accounting": mixing.get("privacy")}
-    if any(needed and not _is_installed(name) for name, needed in private.items()):
+    if job.mixing.extra.get("privacy") and not _is_installed("dp_accounting"):
         hint = f"{install_command('privacy')}, then repeat `shoal join`"
         raise UserError("this run needs what is not installed here: the privacy extra", hint=hint)
     if lacking := [name for name, needed in needs.items() if needed and not _is_installed(name)]:

@@ -144,6 +144,8 @@ def prepare(
         requested = request(job_file, overrides, runs=runs, world=world, resume=resume, elastic=elastic)
     if elastic and (mixing := implied_mixing(requested.job)):
         requested = replace(requested, job=requested.job.with_values({"mixing.name": mixing}))
+    if world == "open" and requested.stored is None:
+        requested = replace(requested, job=located(requested.job, partial(private_data.secured, requested.job)))
     named_cluster = named_cluster_file(requested.job, cluster_file)
     if requested.named and requested.folder is not None and not (cluster_file or workers or slots or names):
         named_cluster = named_cluster if named_cluster is not None and named_cluster.is_file() else None

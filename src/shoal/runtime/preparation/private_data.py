@@ -9,10 +9,11 @@ from collections.abc import Sequence
 from shoal.core import loading, private
 from shoal.data.accounting import accounting_of, escaped
 from shoal.errors import Notice, UserError
-from shoal.job import Job
+from shoal.job import Job, validate_options
 from shoal.job.data import Clients, Data
 from shoal.mixing import federated, traits_of
-from shoal.utils import toml
+from shoal.mixing._federated_options import PLAIN_UPDATES
+from shoal.utils import registry, toml
 from shoal.utils.text import plural
 
 PLACEHOLDER = "private"
@@ -43,6 +44,28 @@ def checked(job: Job, peers: Sequence[str], *, hosted: bool, launched: bool) -> 
             raise job.error("data.private", "workers of an external launcher have no data of their own", hint=hint)
         job = job.with_values({"data.clients": Clients(by="random")})
     private.overview(job, loading.load_corpus(job), peers)
+    return job
+
+
+def secured(job: Job) -> Job:
+    """The job of a new hosted run, with secure aggregation if its data is private and it leaves that open.
+
+    The run's job thus always states it. One that does not was stored when plain updates were the default.
+
+    Raises:
+        UserError: its algorithm or codec needs single updates.
+    """
+    if not job.data.private or "secure" in job.mixing.extra:
+        return job
+    if not isinstance(job.options.get("mixing"), federated.Options):  # the user's own protocol
+        return job
+    job = job.with_values({"mixing.secure": True})
+    validate_options(job)
+    strategy = registry.strategy("mixing", job.mixing.name)
+    for name in ("encode", "decode", "aggregate"):
+        if getattr(strategy, name, None) is not getattr(federated.Federated, name):
+            problem = f"its method `{name}` needs single members' updates, which secure aggregation hides"
+            raise job.error("mixing.name", problem, hint=PLAIN_UPDATES)
     return job
 
 
@@ -178,6 +201,8 @@ def protection(job: Job) -> str:
         return "privacy: no secure aggregation, so other members see your updates; no differential privacy"
     secure = "secure aggregation" if options.secure else "no secure aggregation, so other members see your updates"
     group = f"a round needs at least {plural(options.fewest, 'update')}"
+    if options.secure and options.fewest == 2:
+        group += ", and of only two members each can infer the other's"
     noise = "no differential privacy"
     if options.privacy is not None:
         noise = f"differential privacy up to ε {options.privacy.epsilon:g} at δ {options.privacy.delta:g}"
