@@ -57,8 +57,7 @@ def train(file: Path, *settings: str) -> tuple[dict[str, torch.Tensor], list[Rep
 @pytest.mark.parametrize("factory", ["weight_normed", "Holding", "Turning", "compiled"])
 def test_a_model_trains_like_the_plain_one_and_keeps_its_names(file: Path, factory: str) -> None:
     plain, _ = train(file)
-    result, reports = train(file, f"model.factory=runtime.worker.brought:{factory}")
-    assert not [report for report in reports if report.kind == "untrained"]
+    result, _ = train(file, f"model.factory=runtime.worker.brought:{factory}")
     names = {name.removeprefix("net.") for name in result}
     assert names >= plain.keys() - {"0.weight"}
     same = "2.bias" if factory in ("weight_normed", "compiled") else "net.2.bias"
@@ -79,16 +78,16 @@ def test_a_probing_pass_does_not_change_the_model() -> None:
     assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
 
 
-def test_layers_that_the_model_unfreezes_are_trained_or_reported(file: Path) -> None:
+@pytest.mark.parametrize("log_every", [1, 100])
+def test_a_run_fails_rather_than_leave_unfrozen_layers_untrained(file: Path, log_every: int) -> None:
+    with pytest.raises(UserError, match=r"the model has unfrozen net.0.bias.*net.0.weight.*leave requires_grad on"):
+        train(file, "model.factory=runtime.worker.brought:Thawing", f"run.log_every={log_every}")
+
+
+def test_layers_that_only_the_forward_pass_has_frozen_are_trained(file: Path) -> None:
     start = loading.load(job.load(file)).model.state_dict()["0.weight"]
-    still, reports = train(file, "model.factory=runtime.worker.brought:Thawing")
-    reported = [report.fields for report in reports if report.kind == "untrained"]
-    assert torch.equal(still["net.0.weight"], start)
-    assert len(reported) == 1 and reported[0]["step"] == 3
-    assert "net.0.bias and 1 more were frozen when the run began" in reported[0]["text"]
-    moved, reports = train(file, "model.factory=runtime.worker.brought:Thawing", "model.args.frozen=false")
+    moved, _ = train(file, "model.factory=runtime.worker.brought:Thawing", "model.args.frozen=false")
     assert not torch.equal(moved["net.0.weight"], start)
-    assert not [report for report in reports if report.kind == "untrained"]
 
 
 @pytest.mark.each_value_once

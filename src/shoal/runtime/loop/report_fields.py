@@ -80,7 +80,7 @@ class TextFields(TypedDict):
 
     - ``note``: any remark.
     - ``unsaved``: why a checkpoint could not be written, or will not fit. Training goes on.
-    - ``untrained``: the model asks for gradients of what was frozen when the run was planned.
+    - ``untrained``: only in stored logs; the model had unfrozen parameters that nothing trained.
     """
 
     step: int

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from shoal.core.tasks import task_of
 from shoal.core.world import Peer
 from shoal.data.accounting import accounting_of
+from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.loop.contributions import contribution, contribution_fields, workload
 from shoal.runtime.loop.cross_check import bounded_mean, has_majority
@@ -16,6 +17,7 @@ from shoal.runtime.loop.report_fields import RefusedFields, StartFields, StepFie
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.step.meter import Meter
 from shoal.runtime.step.setup import Parts
+from shoal.utils.text import names
 
 
 def start_fields(job: Job, epoch: Epoch, first_step: int) -> StartFields:
@@ -59,6 +61,7 @@ class StepReporter:
         self._tell = tell
         self._spares: tuple[Peer, ...] = ()
         """The members that reports do not wait for. The first one does, since they may have trained before."""
+        self._frozen = _untrained(epoch, requires_grad=False)
 
     def report(self, done: int, parts: Parts) -> None:
         """Sum the losses since the last report over all workers, in the background, and report them."""
@@ -110,7 +113,7 @@ class StepReporter:
 
         self._meter.gather("metric", done, [*values, *predictions], report_sums, spares=self._spares)
         self._spares = self._epoch.plan.idle
-        self._warn_unfrozen(done, parts)
+        self._refuse_unfrozen(done)
 
     def warn_refused(self, done: int, parts: Parts) -> None:
         """Warn once about each peer whose contributions this worker has excluded from a mean."""
@@ -120,17 +123,17 @@ class StepReporter:
                 fields: RefusedFields = {"step": done, "source": peer, "by": self._world.me, "text": text}
                 self._run_options.tell(Report(kind="refused", fields=fields))
 
-    def _warn_unfrozen(self, done: int, parts: Parts) -> None:
-        """Warn once about parameters that were unfrozen during the run. They are in no bucket, so are not trained."""
-        if parts.loaded is None:
-            return
-        trained = {piece.name for block in parts.trainer.blocks for piece in block.spec.slices}
-        parameters = parts.loaded.model.named_parameters()
-        unfrozen = sorted(name for name, p in parameters if p.requires_grad and name not in trained)
-        if new_names := [name for name in unfrozen if self._history.is_new_warning("untrained", name)]:
-            rest = f" and {len(new_names) - 1} more" if len(new_names) > 1 else ""
-            text = (
-                f"{new_names[0]}{rest} were frozen when the run began, and nothing trains them; to train them from here"
-                " on, let the factory leave requires_grad on, and the model's forward switch it off until then"
-            )
-            self._tell(Report(kind="untrained", fields={"step": done, "text": text}))
+    def _refuse_unfrozen(self, done: int) -> None:
+        """Raise a `UserError` if the model has unfrozen parameters, since they are in no bucket."""
+        if unfrozen := sorted(self._frozen & _untrained(self._epoch, requires_grad=True)):
+            problem = f"by step {done} the model has unfrozen {names(unfrozen)}, which this run cannot train"
+            hint = "let the factory leave requires_grad on, and the model's forward switch it off until then"
+            raise UserError(problem, key="model.factory", hint=hint)
+
+
+def _untrained(epoch: Epoch, *, requires_grad: bool) -> set[str]:
+    """The names of the parameters that no worker trains, and that have this flag."""
+    if (loaded := epoch.parts.loaded) is None:
+        return set()
+    flagged = {name for name, p in loaded.model.named_parameters() if p.requires_grad == requires_grad}
+    return flagged - {piece.name for spec in epoch.plan.blocks for piece in spec.slices}
