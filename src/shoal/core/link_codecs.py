@@ -28,8 +28,13 @@ SLOW_SHARE = 0.2
 """Gradients get 4 bits where 8 would still take this share of a stage's compute time."""
 VERY_SLOW_SHARE = 0.4
 """With ``compress.compact``, activations get 6 bits from `SLOW_SHARE` on, and 4 from this share on."""
-WIDER = {"standardised/3": "standardised/4", "standardised/4": "standardised/6", "standardised/6": "rotated/8"}
-"""A codec of ``compress.compact`` → the one that replaces it if the loss suffers."""
+WIDER = {
+    "standardised/3": "standardised/4",
+    "standardised/4": "standardised/6",
+    "standardised/6": "rotated/8",
+    "rotated/8": "none",
+}
+"""An activations' codec of ``"auto"`` → the one that replaces it if the loss suffers."""
 KNOWN_SIZES = 4096
 """A planner asks for the same few sizes of messages millions of times."""
 

@@ -11,10 +11,11 @@ import torch
 import miniature
 from runtime.worker.networks import bigram
 from shoal import cluster as clusters
-from shoal.compress import parse
+from shoal.compress import _noise, parse
 from shoal.core import loading
 from shoal.job import load
 from shoal.planners import planning
+from shoal.runtime.hooks import codec_check
 from shoal.runtime.step.evaluate import held_out_loss
 from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.worker import Report
@@ -40,14 +41,14 @@ def run(path: Path, *overrides: str, open: bool = False) -> tuple[list[dict[str,
     return [report.fields for report in reports if report.kind == "compression"], done
 
 
-def reference(path: Path, name: str, *, train: bool = False) -> float:
+def reference(path: Path, name: str, *, train: bool = False, samples: int = 2) -> float:
     import transformers
 
     model = transformers.AutoModelForCausalLM.from_pretrained(path.with_name("model"))
     codec = parse(name)
     model.model.layers[1].register_forward_pre_hook(lambda _, x: (codec.decode(codec.encode(x[0]), x[0]), *x[1:]))
     corpus = loading.load_corpus(load(path, ["data.held_out=0.0"] * train))
-    inputs, targets = (corpus.train if train else corpus.held_out).batch([0, 1])
+    inputs, targets = (corpus.train if train else corpus.held_out).batch(range(samples))
     with torch.no_grad():
         return float(torch.nn.functional.cross_entropy(model(inputs).logits.flatten(0, 1), targets.flatten()))
 
@@ -62,10 +63,21 @@ def reference(path: Path, name: str, *, train: bool = False) -> float:
 )
 def test_both_losses_are_reported(job: Path, table: str, codec: str, harmful: bool) -> None:
     (report,), _ = run(job, f"compress={table}")
-    assert report["exact"] == pytest.approx(reference(job, "none"), rel=1e-4)
-    assert report["compressed"] == pytest.approx(reference(job, codec), rel=1e-3)
+    samples = 4 if table == "{}" else 2  # a codec that may be replaced is checked on more micro-batches
+    assert report["exact"] == pytest.approx(reference(job, "none", samples=samples), rel=1e-4)
+    assert report["compressed"] == pytest.approx(reference(job, codec, samples=samples), rel=1e-3)
     assert f"{report['exact']:.4f} exact, {report['compressed']:.4f} with {codec}" in report["text"]
     assert report["harmful"] == ("warning" in report["text"]) == ('name = "rotated"' in report["text"]) == harmful
+
+
+def test_by_default_a_codec_that_harms_the_loss_is_not_used(job: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    exact = run(job, "compress.name=none")[1]
+    monkeypatch.setattr(codec_check, "HARMFUL_SHARE", 0.0)
+    monkeypatch.setattr(codec_check, "HARMFUL_LOSS", 0.0)
+    monkeypatch.setattr(_noise, "MOST_NOISE", 0.0)
+    reports, checked = run(job)
+    assert not reports
+    assert [each.digest for each in checked.outcomes.values()] == [each.digest for each in exact.outcomes.values()]
 
 
 def test_the_check_uses_training_data_without_held_out_data(job: Path) -> None:

@@ -117,23 +117,24 @@ def test_evaluations_use_the_checked_codec(path: Path, tmp_path: Path) -> None:
     assert ran.fields(A, "eval")[0]["loss"] == pytest.approx(held_out_loss(path, "standardised/4"), rel=1e-5)
 
 
-@pytest.mark.parametrize(("harmful_checks", "codec"), [(1, "standardised/6"), (2, "rotated/8"), (3, "none")])
+@pytest.mark.parametrize(
+    ("harmful_checks", "change", "codec"), [(1, -1.0, "standardised/6"), (2, 1.0, "rotated/8"), (3, 1.0, "none")]
+)
 def test_a_harmful_codec_gives_way_to_more_bits(
-    path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, harmful_checks: int, codec: str
+    path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, harmful_checks: int, change: float, codec: str
 ) -> None:
-    """If even 8 bits harm the loss, the user is warned and evaluations are exact."""
+    """A loss that is lower only through the codec counts too, since the export has none."""
     compare = codec_check.CodecFallback._compare
     harmful = {"standardised/4": 1, "standardised/6": 2, "rotated/8": 3}
 
     async def exaggerated(self: Any, *arguments: Any) -> tuple[float, float]:
         exact, compressed = cast(Any, await compare(self, *arguments))
-        return exact, compressed + (harmful[self._codecs[0]] <= harmful_checks)
+        return exact, compressed + change * (harmful[self._codecs[0]] <= harmful_checks)
 
     monkeypatch.setattr(codec_check.CodecFallback, "_compare", exaggerated)
     ran = train(path, tmp_path, "run.steps=1")
-    (report,) = ran.fields(B, "compression")
-    assert len(ran.fields(B, "note")) == min(2, harmful_checks)
-    assert report["harmful"] == ("warning" in report["text"]) == (codec == "none")
+    assert [report["codecs"] for report in ran.fields(B, "compression")] == [[codec]] * (codec != "none")
+    assert len(ran.fields(B, "note")) == harmful_checks
     assert ran.fields(B, "eval")[0]["loss"] == pytest.approx(held_out_loss(path, codec), rel=1e-5)
 
 

@@ -85,6 +85,38 @@ def test_a_value_and_its_gradient_have_the_planned_size(codec: str, dtype: str) 
     assert back.nbytes == line.gradient_size("b", where, 4).nbytes
 
 
+@pytest.mark.parametrize("scale", [1.0, 1e-25])
+@pytest.mark.parametrize(
+    ("planned_codec", "outlier", "sent"),
+    [
+        ("rotated/4", 1.0, "rotated/4"),
+        ("rotated/8", 1.0, "rotated/8"),
+        ("rotated/4", 80.0, "rotated/6"),
+        ("rotated/4", 1e4, "dense"),
+        ("standardised/4", 1.0, "rotated/4"),
+    ],
+)
+def test_a_checked_gradient_keeps_its_small_channels_and_tokens(
+    planned_codec: str, outlier: float, sent: str, scale: float
+) -> None:
+    """A link that also carries activations has their codec, `standardised`."""
+    g = torch.randn(2, 32, 64, generator=drawn(1)) * torch.logspace(-3, 0, 32).unsqueeze(1) * scale
+    g[..., 0] *= outlier
+    line = in_a_world(lambda world: Wire(world, {"b": parse(planned_codec)}, {}, checks_gradients=True))
+    back = line.pack_gradient(g, "b", edge(), None, partial(drawn, 0))
+    actual, _ = line.unpack(message(back, "gradient"), (2, 32, 64), edge())
+    assert back.codec == sent
+    for dim in ((0, 1), (2,)):
+        errors = (actual - g).double().norm(dim=dim) / g.double().norm(dim=dim)
+        assert errors.median() < 0.35
+
+
+@pytest.mark.parametrize("value", [0.0, torch.inf])
+def test_a_checked_gradient_that_is_zero_or_has_overflowed_keeps_its_codec(value: float) -> None:
+    line = in_a_world(lambda world: Wire(world, {"b": parse("rotated/4")}, {}, checks_gradients=True))
+    assert line.pack_gradient(torch.full((4, 64), value), "b", edge(), None, partial(drawn, 0)).codec == "rotated/4"
+
+
 def test_the_gradient_of_a_sparse_value_is_at_the_elements_that_were_sent() -> None:
     x = torch.randn(2, 60, generator=drawn(1))
     g = torch.randn(2, 60, generator=drawn(2))

@@ -1,7 +1,7 @@
-"""Measures how lossy activation codecs change the loss, and with ``compress.compact`` replaces those that harm it.
+"""Measures how lossy activation codecs change the loss, and under ``"auto"`` replaces those that harm it.
 
 Micro-batches run forward through the real stages and links twice, with and without the codecs, on the evaluation copy
-of the model. No gradient is computed, so gradient codecs are not covered.
+of the model. Gradients are checked as they are sent; see `shoal.compress._noise`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from shoal import compress
 from shoal.core.decisions import decide_at_leader
 from shoal.core.link_codecs import WIDER, lossy_activation_codecs
 from shoal.core.world import Tag
-from shoal.job import Job
+from shoal.job import AUTO, Job
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
 from shoal.runtime.loop.report_fields import CompressionFields
 from shoal.runtime.loop.reporting import Report
@@ -28,13 +28,15 @@ from shoal.utils.gpu import Number, total
 CHECK = "codec-check"
 HARMFUL_SHARE = 0.01
 HARMFUL_LOSS = 0.01
-"""Compression is harmful if it raises the loss by more than both the fraction `HARMFUL_SHARE` and this amount."""
+"""Compression is harmful if it changes the loss by more than both the fraction `HARMFUL_SHARE` and this amount. A lower
+loss counts too: the model has then adapted to the codec, and is exported without it."""
 BATCHES = 2
 MOST_BATCHES = 8
 """Rounding moves the loss of a few tokens either way. So a codec is only replaced if it still seems harmful after
 `MOST_BATCHES` micro-batches, which are added `BATCHES` at a time."""
 RECHECKS = frozenset(16 * 4**n for n in range(12))
 """The steps before which codecs are checked again, because a model that has learned more has more to lose."""
+EXACT = "none"
 REFERENCE = "fp16"
 """Stands for exact activations on a link where those would take too long."""
 PARAMETERS = "rotated/8"
@@ -45,12 +47,12 @@ Losses = tuple[float, float]
 
 
 def codec_check(training: Training) -> LoopHook:
-    return CodecFallback(training) if training.job.compress.is_compact else CodecCheck(training)
+    return CodecFallback(training) if training.job.compress.name == AUTO else CodecCheck(training)
 
 
 class CodecCheck(LoopHook):
-    """Checks the job's codecs on one micro-batch before the first step, and reports the worst pipeline replica's result
-    in the background. In an elastic run only step 0 is first for all members."""
+    """Checks the codecs that the job names on one micro-batch before the first step, and reports the worst pipeline
+    replica's result in the background. In an elastic run only step 0 is first for all members."""
 
     def __init__(self, training: Training) -> None:
         self._training = training
@@ -71,7 +73,8 @@ class CodecCheck(LoopHook):
 
 
 class CodecFallback(LoopHook):
-    """Gives all links more bits for as long as the loss suffers, and compresses evaluations if it does not.
+    """Gives all links more bits for as long as the loss suffers, up to exact activations. With ``compress.compact``,
+    evaluations then use the codecs that have passed.
 
     Every epoch begins with its plan's codecs and checks them, since its cuts may be new. So nothing has to be stored.
     """
@@ -98,25 +101,30 @@ class CodecFallback(LoopHook):
         pipeline = training.parts.trainer.pipeline
         model = await training.mean_before(t)
         self._checked = t
-        while True:
-            wire = Wire(training.world, pipeline.wire.codecs, {}, parameters=compress.parse(PARAMETERS))
+        is_compact = training.job.compress.is_compact
+        parameters = compress.parse(PARAMETERS if is_compact else REFERENCE)
+        pipeline.evaluation_wire = None
+        while self._codecs:
+            wire = Wire(training.world, pipeline.wire.codecs, {}, parameters=parameters)
             losses = await self._compare(t, model, wire)
-            harmful = losses is not None and _harmful(*losses)
-            if losses is None or not harmful or WIDER.keys().isdisjoint(self._codecs):
-                break
-            self._widen(t, losses)
-        pipeline.evaluation_wire = None if harmful else wire
-        if losses is not None and (harmful or not quiet):
-            _report(training, t, losses, self._codecs, "a few micro-batches")
+            if losses is not None and _harmful(*losses):
+                self._widen(t, losses)
+                continue
+            pipeline.evaluation_wire = wire if is_compact else None
+            if losses is not None and not quiet:
+                _report(training, t, losses, self._codecs, "a few micro-batches")
+            return
 
     def _widen(self, t: int, losses: Losses) -> None:
         training = self._training
         wire = training.parts.trainer.pipeline.wire
-        wire.codecs = {to: compress.parse(WIDER.get(codec.name, codec.name)) for to, codec in wire.codecs.items()}
+        wider = {name: WIDER.get(name, EXACT) for name in self._codecs}
+        wire.codecs = {to: compress.parse(wider.get(codec.name, codec.name)) for to, codec in wire.codecs.items()}
         before = ", ".join(self._codecs)
-        self._codecs = sorted({WIDER.get(name, name) for name in self._codecs})
+        self._codecs = sorted({*wider.values()} - {EXACT})
+        after = ", ".join(self._codecs) or "exact activations"
         training.world.event("wider-codecs", step=t, codecs=self._codecs)
-        text = f"{before} raises the loss from {losses[0]:.4f} to {losses[1]:.4f}; using {', '.join(self._codecs)}"
+        text = f"{before} changes the loss from {losses[0]:.4f} to {losses[1]:.4f}; using {after}"
         training.tell(Report(kind="note", fields={"step": t, "text": text}))
 
     async def _compare(self, t: int, model: nn.Module, wire: Wire) -> Losses | None:
@@ -204,12 +212,12 @@ async def _first_batch(pipeline: Pipeline, model: nn.Module, t: int) -> list[flo
 def _worst(rows: Sequence[Sequence[float]]) -> Losses | None:
     """The losses of the replica that suffers most, from each peer's exact sum, compressed sum and weight."""
     losses = [(exact / weight, compressed / weight) for exact, compressed, weight in rows if weight]
-    return max(losses, key=lambda pair: (_harmful(*pair), pair[1] - pair[0]), default=None)
+    return max(losses, key=lambda pair: (_harmful(*pair), abs(pair[1] - pair[0])), default=None)
 
 
 def _harmful(exact: float, compressed: float) -> bool:
     """A NaN loss counts as harmful."""
-    return not compressed - exact <= max(HARMFUL_SHARE * abs(exact), HARMFUL_LOSS)
+    return not abs(compressed - exact) <= max(HARMFUL_SHARE * abs(exact), HARMFUL_LOSS)
 
 
 def _report(training: Training, t: int, losses: Losses, codecs: Sequence[str], subject: str) -> None:

@@ -24,7 +24,7 @@ from shoal.core.streaming import Passes
 from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, Work, World, only_bytes
 from shoal.data.packing import dynamically_packed
 from shoal.errors import PeerLost
-from shoal.job import Job
+from shoal.job import AUTO, Job
 from shoal.runtime.step.compute import fetch, micro_batches, precision
 from shoal.runtime.step.division import SampleCosts, pipeline_order
 from shoal.runtime.step.graph_stage import GraphStage
@@ -113,8 +113,15 @@ class Pipeline:
         devices = self.paths.partners if plan.shared else self.route.devices
         outgoing = {to: codec for to in devices if (codec := plan.codec(world.me, to)) is not None}
         incoming = {source: codec for source in devices if (codec := plan.codec(source, world.me)) is not None}
-        masks = not job.compress.selects_gradients
-        self.wire = Wire(world, outgoing, incoming, masks=masks, per_token=job.compress.selects_per_token)
+        table = job.compress
+        self.wire = Wire(
+            world,
+            outgoing,
+            incoming,
+            masks=not table.selects_gradients,
+            per_token=table.selects_per_token,
+            checks_gradients=table.name == AUTO and not (table.gradients or table.compact_gradients),
+        )
         self.evaluation_wire: Wire | None = None
         """Compresses the messages of evaluations, once its codecs have passed the check; None: they are exact."""
         uniform = not (plan.shared or _compresses_within_teams(plan, self.route))

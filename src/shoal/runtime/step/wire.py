@@ -20,7 +20,10 @@ from torch import Generator, Tensor
 
 from shoal import compress
 from shoal.compress import Codec, Packet
+from shoal.compress._noise import encode_gradient
 from shoal.compress.none import is_dense
+from shoal.compress.rotated import Rotated
+from shoal.compress.standardised import Standardised
 from shoal.compress.top_k import TopK
 from shoal.core import encoded
 from shoal.core.graph import OpGraph
@@ -57,6 +60,7 @@ class Wire:
         masks: the gradient of a sparse activation returns at its elements; otherwise it is encoded like any tensor.
         per_token: top-k selects within each token; otherwise over the whole tensor.
         parameters: the codec of tied parameters, for the peers in `codecs`.
+        checks_gradients: a gradient gets more bits than its link's codec has, if that would swamp it with noise.
     """
 
     def __init__(
@@ -68,7 +72,9 @@ class Wire:
         masks: bool = True,
         per_token: bool = False,
         parameters: Codec | None = None,
+        checks_gradients: bool = False,
     ) -> None:
+        self._checks_gradients = checks_gradients
         self._parameters = parameters
         self._masks = masks
         self._per_token = per_token
@@ -114,6 +120,9 @@ class Wire:
         self, gradient: Tensor, to: Peer, edge: Edge, mask: Mask | None, generator: Callable[[], Generator]
     ) -> Payload:
         """Encode the gradient of an activation from `to`, at the elements of `mask` if given. In a computation."""
+        codec = self.codec(to, edge)
+        if self._checks_gradients and isinstance(codec, Rotated | Standardised):
+            return _checked_gradient(gradient.to(getattr(torch, edge.dtype)), codec)
         if mask is None or not self._masks:
             return self.pack(gradient, to, edge, generator)[0]
         body = encoded.encode(
@@ -172,6 +181,13 @@ class Wire:
 
     def _bad(self, message: Message, edge: Edge, why: str) -> BadMessage:
         return BadMessage(message.source, message.tag.step, f"{message.tag.kind} of {edge.value}: {why}")
+
+
+def _checked_gradient(gradient: Tensor, planned: Codec) -> Payload:
+    if (found := encode_gradient(gradient, planned)) is None:
+        return dense(gradient.contiguous())
+    codec, packet = found
+    return Payload(packet.parts, packet.nbytes, codec.name)
 
 
 def _codec_and_shape(name: str, packet: Packet, expected: tuple[int, ...] | None) -> tuple[str, tuple[int, ...]]:
