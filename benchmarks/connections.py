@@ -11,6 +11,7 @@ Ordinary NATs connect directly, and a symmetric one through a third member.
 
 from __future__ import annotations
 
+import os
 import statistics
 import subprocess
 import sys
@@ -27,7 +28,7 @@ from shoal.simulation.lab import Lab
 
 TESTS = str(Path(__file__).parents[1] / "tests")  # the peers that are measured are those of the tests
 REPEATS = 3
-KINDS = {"TCP": "streams", "by key": "iroh"}
+KINDS = {"plain TCP": "tcp", "TLS": "streams", "QUIC": "iroh"}
 FAR = """
 [defaults.within_island]
 latency = "20 ms"
@@ -41,8 +42,8 @@ memory = "1 GiB"
 ELEMENTS = 10_000_000  # 40 MB
 
 
-async def processor(world: World, rounds: int = 60) -> float:
-    """CPU seconds of both processes per GB from a to b."""
+async def processor(world: World, rounds: int = 60) -> tuple[float, float]:
+    """CPU seconds of the sender and of the receiver per GB from a to b."""
     other, x = NAMES[world.me == "a"], torch.zeros(1_000_000)
     began = time.process_time()
     for t in range(rounds):
@@ -52,23 +53,29 @@ async def processor(world: World, rounds: int = 60) -> float:
             await world.recv(Tag("big", t), source=other)
     if world.me == "b":
         await world.send("a", Tag("took"), dense(torch.tensor(time.process_time() - began, dtype=torch.float64)))
-        return 0.0
+        return 0.0, 0.0
     theirs = await world.recv(Tag("took"), source="b")
-    return (time.process_time() - began + float(theirs.body.tensors[0])) / (rounds * 4e-3)
+    gigabytes = rounds * 4e-3
+    return (time.process_time() - began) / gigabytes, float(theirs.body.tensors[0]) / gigabytes
 
 
-async def everything(world: World) -> tuple[float, float, float]:
-    return 1e3 * await round_trip(world), 1e3 * await one_way(world), await processor(world)
+async def everything(world: World) -> tuple[float, ...]:
+    return 1e3 * await round_trip(world), 1e3 * await one_way(world), *await processor(world)
 
 
 def loopback() -> None:
-    """Measure both kinds of connection, interleaved."""
-    pairs = [[measure(everything, transport=kind) for kind in KINDS.values()] for _ in range(REPEATS)]
-    print(f"medians of {REPEATS}: {', '.join(KINDS)}, and the median of the paired ratios")
-    for k, name in enumerate(["round trip of 64 B, ms", "4 MB one way, ms", "CPU seconds per GB"]):
-        tcp, keyed = (statistics.median(pair[n][k] for pair in pairs) for n in range(2))
-        ratio = statistics.median(mine[k] / plain[k] for plain, mine in pairs)
-        print(f"  {name:24} {tcp:8.3f} {keyed:8.3f} {ratio:6.2f}", flush=True)
+    """Measure each kind of connection, interleaved."""
+    os.environ["SHOAL_INTERFACE"] = "127.0.0.2"  # callers come from 127.0.0.1, as from another machine
+    rounds = [[measure(everything, transport=kind) for kind in KINDS.values()] for _ in range(REPEATS)]
+    print(f"medians of {REPEATS}: {', '.join(KINDS)}, each with the median of its ratios to the first")
+    names = ["round trip of 64 B, ms", "4 MB one way, ms", "sender's CPU s per GB", "receiver's CPU s per GB"]
+    for figure, name in enumerate(names):
+        cells = []
+        for kind in range(len(KINDS)):
+            value = statistics.median(results[kind][figure] for results in rounds)
+            ratio = statistics.median(results[kind][figure] / results[0][figure] for results in rounds)
+            cells.append(f"{value:8.3f} ({ratio:5.2f})")
+        print(f"  {name:24} {' '.join(cells)}", flush=True)
 
 
 class _Peer:

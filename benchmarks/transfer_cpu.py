@@ -52,7 +52,8 @@ async def sums(world: World) -> None:
 def main() -> None:
     if len(sys.argv) > 1:
         me, address = sys.argv[1:]
-        run_process(sums, me=me, peers=CLUSTER.peers, coordinator=Coordinator(host=address, port=PORT), threads=1)
+        coordinator = Coordinator(host=address, port=PORT, secret="only this lab can reach the store")
+        run_process(sums, me=me, peers=CLUSTER.peers, coordinator=coordinator, threads=1)
         return
     with labs.up(CLUSTER, labs.Settings()) as lab:
         address = lab.addresses[lab.hosts[0]][0]

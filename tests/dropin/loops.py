@@ -47,6 +47,7 @@ class Loops:
         with keep_store() as where:
             for rank, (_, pipe) in enumerate(members):
                 place = {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(n), "OMP_NUM_THREADS": "1"}
+                place["SHOAL_SECRET"] = ""  # torchrun sets none
                 pipe.send_bytes(pickle.dumps(({**where.environment(), **place}, loop, (rank, *args))))
             return [self._ending(member) for member in members]
 

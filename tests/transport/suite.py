@@ -80,12 +80,14 @@ class End:
 
 
 @asynccontextmanager
-async def connected(name: str, names: list[Peer] | None = None, **options: Any) -> AsyncIterator[dict[Peer, End]]:
+async def connected(
+    name: str, names: list[Peer] | None = None, *, host: str = "127.0.0.1", **options: Any
+) -> AsyncIterator[dict[Peer, End]]:
     """All peers of a run, connected over transport `name`; closed at the end."""
     names, store = names or NAMES, HashStore()
 
     async def one(me: Peer) -> End:
-        meeting = await Rendezvous(store, me=me, peers=names, host="127.0.0.1", deadline=20.0).join()
+        meeting = await Rendezvous(store, me=me, peers=names, host=host, deadline=20.0).join()
         return End(me, registry.strategy("transport", name)(**options), meeting)
 
     ends = dict(zip(names, await asyncio.gather(*map(one, names)), strict=True))
@@ -108,9 +110,10 @@ def run[T](test: Coroutine[Any, Any, T]) -> T:
 
 class TransportSuite:
     name: ClassVar[str]
+    host: ClassVar[str] = "127.0.0.1"
 
     def connected(self, names: list[Peer] | None = None, **options: Any) -> Any:
-        return connected(self.name, names, **options)
+        return connected(self.name, names, host=self.host, **options)
 
     def test_every_kind_of_tensor_crosses(self) -> None:
         """Whatever their layout, the values arrive."""

@@ -23,6 +23,7 @@ from shoal.transport.engines import HashStore
 from shoal.transport.frame import MAGIC, PREFIX, pack
 from shoal.transport.greeting import call
 from shoal.transport.streams import Streams
+from shoal.transport.wire import Wire
 from transport.suite import End, TransportSuite, connected, run
 
 SIOCOUTQNSD = 0x894B  # bytes that have not been sent yet, linux/sockios.h
@@ -58,7 +59,7 @@ async def impostor(limits: Limits | None = None, silent: int = 0) -> AsyncIterat
     try:
         async with AsyncExitStack() as callers:
             *_, sock = [await callers.enter_async_context(caller(end)) for _ in range(silent + 1)]
-            assert await call(sock, meetings[1].hello, to="a") is None
+            assert await call(Wire(sock), meetings[1].hello, to="a") is None
             await starting
             yield end, sock
     finally:
@@ -91,7 +92,7 @@ def test_who_does_not_belong_is_refused_with_the_reason(change: dict[str, object
         async with connected("streams", ["a", "b"]) as ends:
             async with caller(ends["a"]) as sock:
                 hello = replace(ends["b"].meeting.hello, **change)  # type: ignore[arg-type]
-                refused = await call(sock, hello, to="a")
+                refused = await call(Wire(sock), hello, to="a")
                 assert refused is not None and why in refused
                 assert await asyncio.get_running_loop().sock_recv(sock, 1) == b""
             await untouched(ends)
@@ -103,7 +104,7 @@ def test_whoever_means_another_peer_is_told_who_is_here() -> None:
     async def test() -> None:
         async with connected("streams", ["a", "b"]) as ends, caller(ends["a"]) as sock:
             with pytest.raises(OSError, match="the peer at that address is 'a'"):
-                await call(sock, ends["b"].meeting.hello, to="c")
+                await call(Wire(sock), ends["b"].meeting.hello, to="c")
             await untouched(ends)
 
     run(test())

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from operator import itemgetter
 from typing import Any
 
 import torch
@@ -25,7 +26,8 @@ from shoal.core.world import Peer, Tag, World
 from shoal.dropin.background import CALL_ORDER_HINT, Background
 from shoal.errors import Late, PeerLost, ShoalError, UserError
 from shoal.runtime.worlds.process_addresses import PORT_RANGE
-from shoal.runtime.worlds.rendezvous import Coordinator
+from shoal.runtime.worlds.process_backend import LOOPBACK
+from shoal.runtime.worlds.rendezvous import connect_store, serve_store
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.transport import engines
 
@@ -76,18 +78,22 @@ def choose_route(background: Background, machines: Mapping[Peer, int], optimizer
     return Route(**background.call(decide_at_leader(world, world.peers, Tag("route"), mine, decide)))
 
 
-def connect(background: Background, coordinator: Coordinator, settings: WorldSettings, number: int) -> engines.Group:
-    """A private process group for optimizer `number`: NCCL on a GPU, otherwise Gloo. Collective."""
+def connect(background: Background, settings: WorldSettings, number: int) -> engines.Group:
+    """A private process group for optimizer `number`: NCCL on a GPU, otherwise Gloo. Collective.
+
+    The processes meet at a store on loopback, because other machines may reach that of their launcher.
+    """
     world = background.world
-    timeout = timedelta(seconds=settings.start_deadline)
-    client = engines.TCPStore(coordinator.host, coordinator.port, is_master=False, timeout=timeout)
-    store = engines.PrefixStore(f"shoal/{coordinator.attempt}/direct/{number}", client)
+    hosted = serve_store(LOOPBACK, 0, settings.start_deadline) if world.me == world.peers[0] else None
+    mine = {"port": 0 if hosted is None else hosted.port}
+    first = background.call(decide_at_leader(world, world.peers, Tag("store", number), mine, itemgetter(0)))
+    store = hosted or connect_store(LOOPBACK, first["port"], settings.start_deadline)
     rank, size = world.peers.index(world.me), len(world.peers)
     deadline = 2 * settings.wait_deadline  # `DirectSum` gives up first, with a better message
     if world.gpu is not None:
         world.gpu.select()  # NCCL connects the calling thread's current device
         return engines.nccl_group(store, rank=rank, size=size, deadline=deadline)
-    return engines.gloo_group(store, rank=rank, size=size, host="127.0.0.1", deadline=deadline)
+    return engines.gloo_group(store, rank=rank, size=size, host=LOOPBACK, deadline=deadline)
 
 
 class DirectSum:

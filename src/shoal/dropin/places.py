@@ -14,9 +14,10 @@ from torch import distributed
 
 from shoal.core.world import Peer
 from shoal.errors import PeerLost, UserError
-from shoal.runtime.processes.external.gather import join
+from shoal.runtime.processes.external.gather import coordinator_of, join
 from shoal.runtime.processes.external.ranks import place
 from shoal.runtime.worlds import process_addresses as addresses
+from shoal.runtime.worlds.launch_secret import typed_secret
 from shoal.runtime.worlds.rendezvous import Coordinator, from_environment, keep_store
 from shoal.utils.torch_private import default_store
 
@@ -39,7 +40,7 @@ def find(
         deadline: seconds to wait for the first peer to publish the rendezvous.
 
     Raises:
-        UserError: the environment is invalid, or this process is not a member of `group`.
+        UserError: the environment is invalid, this process is not a member of `group`, or it lacks the secret.
         PeerLost: the first peer did not start.
     """
     rank, size = _here()
@@ -52,9 +53,10 @@ def find(
     if len(peers) > 1:
         mine = ranks.index(rank)
         common = _of_group(peers, mine, deadline) if _initialised() else _of_environment()
+        common = replace(common, secret=typed_secret(os.environ))
         # All processes create their wrappers in the same order, so a group's members join the same rendezvous.
         start = join(common, mine, len(ranks), deadline=deadline, corner=f"dropin/{'-'.join(map(str, ranks))}")
-        coordinator = replace(common, kept=True, attempt=start.token)
+        coordinator = coordinator_of(start, common)
     return f"rank-{rank:0{width}d}", tuple(sorted(peers)), coordinator
 
 

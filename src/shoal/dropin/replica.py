@@ -30,7 +30,6 @@ from shoal.mixing import Context, Mixing
 from shoal.mixing._protocol import LocalStep
 from shoal.runtime.loop.consensus import sizes_of
 from shoal.runtime.worlds.process_addresses import machine_name
-from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.utils.tensors import Role, held, is_dense, role_of
 
@@ -40,7 +39,7 @@ class Replica:
 
     Args:
         places: of the parameters to train.
-        automatic_at: the rendezvous, if the route of gradients is to be chosen automatically.
+        chooses_route: the route of gradients is to be chosen automatically.
         init_sync: start from the first process's parameters and buffers.
     """
 
@@ -53,7 +52,7 @@ class Replica:
         *,
         choice: Choice,
         settings: WorldSettings,
-        automatic_at: Coordinator | None,
+        chooses_route: bool,
         bucket_bytes: int,
         drift_alarm: float,
         init_sync: bool,
@@ -71,7 +70,7 @@ class Replica:
         self._quiet = False  # `warn_local` has warned, or is silenced
         world, model = background.world, island.model
         about = [("the mixing", f"{choice} {bucket_bytes}"), ("init_sync", str(init_sync))]
-        about += [("the collective", "auto" if automatic_at else settings.collective)]
+        about += [("the collective", "auto" if chooses_route else settings.collective)]
         about += [(f"the optimizer of {name}", str(n)) for name, (n, _) in sorted(places.items())]
         self._compare(about)
         machines = background.call(start.islands(world, machine_name()))
@@ -80,7 +79,7 @@ class Replica:
             start.spread(background, {name: t for name, t in _tensors_of(model).items() if t not in wrapped_parameters})
         self._synced = {name for name, _ in model.named_parameters()}
         self._owners = Owners(world.members.epoch, world.peers, island=machines)
-        sums = self._direct_sums(automatic_at)
+        sums = self._direct_sums(chooses_route)
         self.blocks: list[Block] = []
         numbered = self._add_blocks(places)
         self.steppings = [Stepping(self, *each) for each in zip(optimizers, numbered, sums, strict=True)]
@@ -102,16 +101,16 @@ class Replica:
     def _compare(self, about: Sequence[tuple[str, str]]) -> None:
         self.background.call(start.compare(self.background.world, self.island.model, about))
 
-    def _direct_sums(self, coordinator: Coordinator | None) -> list[direct.DirectSum | None]:
+    def _direct_sums(self, chooses_route: bool) -> list[direct.DirectSum | None]:
         """Choose and print the route of gradients; for each optimizer, what sums them if the algorithm does not."""
         count = len(self.optimizers)
-        if coordinator is None or not self._choice.is_plain_all_reduce:
+        if not chooses_route or not self._choice.is_plain_all_reduce:
             return [None] * count
         route = direct.choose_route(self.background, self._owners.island, count)
         self._print(route)
         if route.backend is None:
             return [None] * count
-        groups = [direct.connect(self.background, coordinator, self._settings, n) for n in range(count)]
+        groups = [direct.connect(self.background, self._settings, n) for n in range(count)]
         return [direct.DirectSum(self.background, group, self._settings) for group in groups]
 
     @property

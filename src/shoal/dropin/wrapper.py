@@ -158,7 +158,7 @@ class DecentralizedDataParallel(ddp_interface.Unsupported, nn.Module):
             places,
             choice=choice,
             settings=settings,
-            automatic_at=coordinator if collective == "auto" else None,
+            chooses_route=collective == "auto" and len(peers) > 1,
             bucket_bytes=bucket_bytes,
             drift_alarm=drift_alarm,
             init_sync=self._ddp_arguments["init_sync"],

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -51,13 +51,21 @@ class Meeting(Protocol):
     deadline: float  # seconds for the whole start
     host: str  # the address at which the others reach this machine
     ports: range | None  # those that may be listened on; None for all
-    store: Store  # prefixed for this run; for the rendezvous of Gloo or NCCL
+    key: bytes  # known only to the peers of this run; for encrypting their connections
 
     async def exchange(self, topic: str, mine: str) -> dict[Peer, str]:
         """All-gather a string: publish `mine` under `topic` and return every peer's value.
 
         Raises:
             PeerLost: peers published nothing before the deadline; names all of them.
+        """
+        ...
+
+    async def engine_store(self, group: Sequence[Peer], host: str) -> Store:
+        """A store in which Gloo or NCCL connects `group`, all of whose peers call this. The first hosts it at `host`.
+
+        Raises:
+            PeerLost: that peer published no address before the deadline.
         """
         ...
 

@@ -1,20 +1,19 @@
-"""The handshake on a new TCP socket: the client names itself and its target, and the server accepts or gives a reason.
+"""The handshake on a new wire: the client names itself and its target, and the server accepts or gives a reason.
 
 Until a client has shown that it belongs to this run, it is untrusted and at most `HELLO_BYTES` are read from it.
 """
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
-import socket
 import struct
 from dataclasses import asdict
 from typing import Any
 
 from shoal.core.world import Peer
 from shoal.transport._protocol import Hello
+from shoal.transport.wire import Wire
 
 HELLO_BYTES = 4096
 _PREFIX = struct.Struct("!4sI")
@@ -27,34 +26,32 @@ class NoGreeting(OSError):
 
 def reason(error: OSError) -> str:
     """A short description of a connection error."""
-    if isinstance(error, NoGreeting):
-        return str(error)
     if isinstance(error, TimeoutError):
         return "no answer"
     return os.strerror(error.errno) if error.errno else str(error)
 
 
-async def call(sock: socket.socket, hello: Hello, *, to: Peer) -> str | None:
+async def call(wire: Wire, hello: Hello, *, to: Peer) -> str | None:
     """Perform the client's handshake with peer `to`. Returns the reason for a refusal, or None if accepted.
 
     Raises:
         OSError: the connection failed, or the server is not `to`.
     """
-    await asyncio.get_running_loop().sock_sendall(sock, _packed({**asdict(hello), "to": to}))
-    answer = await _hear(sock)
+    await wire.send(_packed({**asdict(hello), "to": to}))
+    answer = await _hear(wire)
     if answer.get("peer") != to:
         raise NoGreeting(f"the peer at that address is {str(answer.get('peer'))[:80]!r}")
     why = answer.get("refused")
     return None if why is None else str(why)
 
 
-async def hear(sock: socket.socket) -> tuple[Hello, Peer]:
+async def hear(wire: Wire) -> tuple[Hello, Peer]:
     """Read a client's `Hello` and the name of the peer that it wants to reach.
 
     Raises:
         OSError: the connection failed, or the client does not speak this protocol.
     """
-    said = await _hear(sock)
+    said = await _hear(wire)
     fields = {name: said.get(name) for name in ("run", "peer", "digest", "to")}
     if not all(isinstance(value, str) for value in fields.values()) or type(said.get("version")) is not int:
         raise NoGreeting("its greeting lacks a name, run, digest or version")
@@ -62,9 +59,10 @@ async def hear(sock: socket.socket) -> tuple[Hello, Peer]:
     return Hello(version=said["version"], **{name: str(value) for name, value in fields.items()}), to
 
 
-def answer(sock: socket.socket, me: Peer, refused: str | None) -> None:
+def answer(wire: Wire, me: Peer, refused: str | None) -> None:
     """Send the server's reply. Never blocks: it fits into the send buffer of a new socket."""
-    sock.send(_packed({"peer": me, "refused": refused}))
+    (batch,) = wire.batches([memoryview(_packed({"peer": me, "refused": refused}))])
+    wire.socket.send(b"".join(batch))
 
 
 def _packed(fields: dict[str, Any]) -> bytes:
@@ -72,12 +70,12 @@ def _packed(fields: dict[str, Any]) -> bytes:
     return _PREFIX.pack(_MAGIC, len(text)) + text
 
 
-async def _hear(sock: socket.socket) -> dict[str, Any]:
-    magic, length = _PREFIX.unpack(await _exactly(sock, _PREFIX.size))
+async def _hear(wire: Wire) -> dict[str, Any]:
+    magic, length = _PREFIX.unpack(await _exactly(wire, _PREFIX.size))
     if magic != _MAGIC or length > HELLO_BYTES:
         raise NoGreeting("the remote end is not a Shoal peer")
     try:
-        fields = json.loads(await _exactly(sock, length))
+        fields = json.loads(await _exactly(wire, length))
     except ValueError, RecursionError:
         fields = None
     if not isinstance(fields, dict):
@@ -85,12 +83,13 @@ async def _hear(sock: socket.socket) -> dict[str, Any]:
     return fields
 
 
-async def _exactly(sock: socket.socket, length: int) -> bytes:
+async def _exactly(wire: Wire, length: int) -> bytes:
     """Read exactly `length` bytes; later bytes belong to the frame stream."""
-    parts = bytearray()
-    while len(parts) < length:
-        part = await asyncio.get_running_loop().sock_recv(sock, length - len(parts))
-        if not part:
+    received = memoryview(bytearray(length))
+    filled = 0
+    while filled < length:
+        count = await wire.receive(received[filled:])
+        if not count:
             raise NoGreeting("the connection closed")
-        parts += part
-    return bytes(parts)
+        filled += count
+    return bytes(received)

@@ -1,4 +1,7 @@
-"""TCP sockets on the event loop, one per pair of peers; payloads are received straight into their tensors."""
+"""One TCP connection per pair of peers, which TLS 1.3 encrypts and authenticates between machines.
+
+The key comes from the rendezvous. Within a machine, payloads are received straight into their tensors.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ from shoal.transport._protocol import Hello, Meeting, OnFrame, OnLost, refusal
 from shoal.transport.frame import LIMITS, Frame, Limits, Malformed, pack, view
 from shoal.transport.outbox import Outbox
 from shoal.transport.reader import Reader
+from shoal.transport.wire import Wire, open_wire
 from shoal.utils import system
 
 HELLO_SECONDS = 10.0
@@ -38,16 +42,15 @@ class _Connection:
     """One socket to one peer. The reading task owns the socket and closes it."""
 
     def __init__(
-        self, peer: Peer, sock: socket.socket, *, on_frame: OnFrame, on_lost: OnLost, pin: bool, limits: Limits
+        self, peer: Peer, wire: Wire, *, on_frame: OnFrame, on_lost: OnLost, pin: bool, limits: Limits
     ) -> None:
-        self.heard = 0
-        self._peer, self._sock, self._limits = peer, sock, limits
+        self.wire = wire
+        self._peer, self._sock, self._limits = peer, wire.socket, limits
         self._on_frame, self._on_lost = on_frame, on_lost
         self._loop = asyncio.get_running_loop()
         self._closing = self._ended = False
         self._reader = Reader(self._receive, pin=pin, limits=limits)
         self._since_turn = 0
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._unsent = 0
         self._let_ahead(_LEAST_AHEAD)
         self._outbox = Outbox(peer, self._write, self._break)
@@ -57,7 +60,7 @@ class _Connection:
         head, flat = pack(frame, limits=self._limits)
         parts = [memoryview(head), *(view(part) for part in flat if part.numel())]
         rest = parts
-        if self._outbox.idle:
+        if self._outbox.idle and self.wire.is_plain:
             with suppress(OSError):  # the writer will get the same error
                 rest = self._push(parts)
             if not rest:
@@ -104,12 +107,16 @@ class _Connection:
 
     async def _write(self, parts: list[memoryview]) -> None:
         try:
-            left = _bytes(parts)
-            while parts := self._push(parts):
-                before, began, left = left, self._loop.time(), _bytes(parts)
-                await self._writable()
-                if took := self._loop.time() - began:
-                    self._let_ahead(round((before - left) / took * _AHEAD_SECONDS))
+            left = 0  # of the batches so far, at the last wait
+            for number, batch in enumerate(self.wire.batches(parts)):
+                if number:
+                    await asyncio.sleep(0)  # a fast link never blocks
+                left += _bytes(batch)
+                while batch := self._push(batch):
+                    before, began, left = left, self._loop.time(), _bytes(batch)
+                    await self._writable()
+                    if took := self._loop.time() - began:
+                        self._let_ahead(round((before - left) / took * _AHEAD_SECONDS))
         except OSError:
             # A failing peer sends the reason before it closes. Let the reader see it first; it then ends this task.
             await asyncio.sleep(_LAST_WORDS)
@@ -154,10 +161,9 @@ class _Connection:
                 self._on_frame(self._peer, frame)
 
     async def _receive(self, into: memoryview) -> int:
-        got = await self._loop.sock_recv_into(self._sock, into)
+        got = await self.wire.receive(into)
         if not got:
             raise _Ended
-        self.heard += got
         self._since_turn += got
         if self._since_turn > _TURN_BYTES:
             self._since_turn = 0
@@ -172,6 +178,8 @@ class Streams:
         limits: bounds on the allocation for one received frame.
     """
 
+    encrypts = True
+
     def __init__(self, *, limits: Limits = LIMITS) -> None:
         self._limits = limits
         self._connections: dict[Peer, _Connection] = {}
@@ -182,6 +190,7 @@ class Streams:
     async def start(self, meeting: Meeting, *, on_frame: OnFrame, on_lost: OnLost, pin: bool = False) -> None:
         """See `Transport.start`. In each pair, the peer whose name sorts later dials."""
         self._meeting, self._on_frame, self._on_lost, self._pin = meeting, on_frame, on_lost, pin
+        self._key = meeting.key if self.encrypts else None
         me, loop = meeting.hello.peer, asyncio.get_running_loop()
         until = loop.time() + meeting.deadline
         self._arrivals = {peer: loop.create_future() for peer in meeting.peers if peer > me}
@@ -205,7 +214,7 @@ class Streams:
         await self._connections[peer].send(frame, priority)
 
     def heard(self, peer: Peer) -> int:
-        return self._connections[peer].heard if peer in self._connections else 0
+        return self._connections[peer].wire.heard if peer in self._connections else 0
 
     async def close(self, grace: float) -> None:
         for task in self._tasks:
@@ -228,7 +237,8 @@ class Streams:
             sock.setblocking(False)
             async with asyncio.timeout_at(until):
                 await asyncio.get_running_loop().sock_connect(sock, (host, port))
-                refused = await greeting.call(sock, self._meeting.hello, to=peer)
+                wire = await open_wire(sock, self._key, is_server=False)
+                refused = await greeting.call(wire, self._meeting.hello, to=peer)
             if refused is not None:
                 raise PeerLost(peer, 0, f"refused this peer, {self._meeting.hello.peer!r}, at {where}: {refused}")
         except BaseException as error:
@@ -238,7 +248,7 @@ class Streams:
             if isinstance(error, OSError):
                 raise PeerLost(peer, 0, f"cannot be reached at {where}: {greeting.reason(error)}") from None
             raise
-        self._connect(peer, sock)
+        self._connect(peer, wire)
 
     async def _accept(self, listener: socket.socket) -> None:
         loop, room = asyncio.get_running_loop(), asyncio.Semaphore(PENDING_CALLERS)
@@ -264,14 +274,15 @@ class Streams:
     async def _greet(self, sock: socket.socket) -> None:
         """Accept or refuse one client. A refusal has no other effect, unless the client is a peer of this run."""
         try:
-            theirs, to = await greeting.hear(sock)
+            wire = await open_wire(sock, self._key, is_server=True)
+            theirs, to = await greeting.hear(wire)
             why = self._refusal(theirs, to)
-            greeting.answer(sock, self._meeting.hello.peer, why)
+            greeting.answer(wire, self._meeting.hello.peer, why)
         except BaseException:
             sock.close()
             raise
         if why is None:
-            self._connect(theirs.peer, sock)
+            self._connect(theirs.peer, wire)
             self._arrivals[theirs.peer].set_result(None)
         else:
             sock.close()
@@ -291,9 +302,9 @@ class Streams:
             return f"another process already is peer {theirs.peer!r} of this run"
         return None
 
-    def _connect(self, peer: Peer, sock: socket.socket) -> None:
+    def _connect(self, peer: Peer, wire: Wire) -> None:
         self._connections[peer] = _Connection(
-            peer, sock, on_frame=self._on_frame, on_lost=self._on_lost, pin=self._pin, limits=self._limits
+            peer, wire, on_frame=self._on_frame, on_lost=self._on_lost, pin=self._pin, limits=self._limits
         )
 
     def _keep(self, task: asyncio.Task[None]) -> None:

@@ -200,6 +200,8 @@ def _serve(pipe: Connection) -> None:
     from shoal.runtime.worlds.process import run_process
 
     graphs.install()
+    with keep_store():  # with its first store, libuv opens a pipe for the life of the process
+        pass
     gc.freeze()  # what is imported is no garbage, and takes long to search
     before = left()
     while True:

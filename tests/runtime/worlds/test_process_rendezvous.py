@@ -7,6 +7,7 @@ import os
 import socket
 from collections.abc import Coroutine, Iterable, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -44,6 +45,14 @@ def gather(where: Coordinator, names: Sequence[str], come: Iterable[str] | None 
     return run(all_of_them())
 
 
+def outer_address() -> str:
+    """An address of this machine that is not a loopback one."""
+    others = [a for known in addresses.interfaces().values() for a in known if not addresses.is_loopback(a)]
+    if not others:
+        pytest.skip("this machine has no address but loopback ones")
+    return others[0]
+
+
 @contextmanager
 def listener(host: str = "127.0.0.1") -> Any:
     with socket.socket() as sock:
@@ -76,11 +85,39 @@ def test_a_store_for_this_machine_alone_cannot_be_reached_from_others() -> None:
 
 
 @pytest.mark.parametrize(
-    ("host", "alone"),
-    [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("192.0.2.1", None), ("0.0.0.0", None), ("no-such.invalid", None)],
+    ("host", "own"),
+    [("localhost", "127.0.0.1"), ("::1", "::1"), ("203.0.113.7", None), ("no-such.invalid", None)],
 )
-def test_loopback_hosts_are_recognised(host: str, alone: str | None) -> None:
-    assert addresses.loopback(host) == alone
+def test_addresses_of_this_machine_are_recognised(host: str, own: str | None) -> None:
+    assert addresses.own_address(host) == own
+
+
+def test_a_store_for_other_machines_listens_only_at_its_address() -> None:
+    with keep_store(outer_address()) as where:
+        socket.create_connection((where.host, where.port), timeout=5.0).close()
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(("127.0.0.1", where.port), timeout=5.0)
+
+
+def test_peers_do_not_meet_beyond_loopback_without_a_secret() -> None:
+    with keep_store(outer_address()) as where:
+        for outcome in gather(replace(where, secret=""), ["a", "b"]):
+            assert isinstance(outcome, UserError) and outcome.key == "SHOAL_SECRET"
+
+
+def test_an_engine_meets_at_a_store_of_its_own() -> None:
+    """A stranger who wrote Gloo's addresses in the run's store would receive the tensors."""
+
+    async def test() -> None:
+        with keep_store() as where:
+            meetings = await asyncio.gather(*(meet(where, me=me, peers=["a", "b"]) for me in "ab"))
+            first, second = await asyncio.gather(*(each.engine_store("ab", "127.0.0.1") for each in meetings))
+            first.set("address", "here")
+            assert second.get("address") == b"here" and second.port != where.port
+            for meeting in meetings:
+                meeting.close()
+
+    run(test())
 
 
 def test_the_first_peer_hosts_the_store_if_no_launcher_does() -> None:
@@ -91,13 +128,11 @@ def test_the_first_peer_hosts_the_store_if_no_launcher_does() -> None:
 
 def test_a_peer_offers_the_address_of_its_route_to_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever the machine's name resolves to."""
-    others = [a for known in addresses.interfaces().values() for a in known if not addresses.is_loopback(a)]
-    if not others:
-        pytest.skip("this machine has no address but loopback ones")
+    address = outer_address()
     monkeypatch.setattr(socket, "gethostname", lambda: "localhost")
-    with keep_store(others[0]) as where:
+    with keep_store(address) as where:
         for meeting in gather(where, ["a", "b"]):
-            assert meeting.host == others[0]
+            assert meeting.host == address
 
 
 def test_loopback_is_refused_when_another_machine_joins(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -56,7 +56,8 @@ def train_as_rank(spec: LaunchSpec, emit: Emit, rank: RankInfo) -> int:
     if not isinstance(spec.placement, Managed):
         command = as_started(command, rank)
     session = Session(emit=emit, world="processes", command=command, steps=spec.steps)
-    return running.as_rank(rank, partial(_prepare, spec, emit), job_file_of(spec.source.path).parent, session)
+    home = job_file_of(spec.source.path).parent
+    return running.as_rank(rank, partial(_prepare, spec, emit), home, spec.runs, session)
 
 
 def _world_of(spec: LaunchSpec) -> World:

@@ -22,6 +22,7 @@ from shoal.runtime.processes.logs import EventLog, write_spans
 from shoal.runtime.processes.messages import Failure, failure
 from shoal.runtime.processes.processes import Ending, child_command, launch
 from shoal.runtime.worker import Report
+from shoal.runtime.worlds.launch_secret import new_secret
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.simulation import lab as labs
 from shoal.simulation.jobs import Rehearsal, planned, rehearse
@@ -92,7 +93,7 @@ def in_lab(
 
         hosts = plural(len(lab.hosts), "host")
         recorder.note(f"lab {lab.name!r}: {hosts}; inspect with shoal lab status, change with shoal lab set")
-        coordinator = Coordinator(host=first, port=labs.MEETING_PORT, attempt=secrets.token_hex(8))
+        coordinator = Coordinator(host=first, port=labs.MEETING_PORT, attempt=secrets.token_hex(8), secret=new_secret())
         ending = launch_workers(prepared, tell, server, command=command, coordinator=coordinator)
         recorder.end(ending.exit_status)
     return recorder.finish(ending.outcomes, ending.failures, ending.exit_status)
@@ -156,14 +157,15 @@ def in_virtual_time(prepared: Prepared, session: Session, *, script: Sequence[Ch
     return status
 
 
-def as_rank(rank: RankInfo, make: Make, home: Path, session: Session) -> int:
+def as_rank(rank: RankInfo, make: Make, home: Path, runs: Path, session: Session) -> int:
     """Run as one rank under torchrun, srun or a similar launcher. Rank 0 prepares the run and reports; if it fails and
     the others finish, the first remaining rank shows the run afterwards.
 
     Args:
         home: the folder of the job file.
+        runs: the folder of all runs.
     """
-    with assemble(rank, make, home) as team:
+    with assemble(rank, make, home, runs) as team:
         reports = list[Report]()  # only the leader reports, unless the run tolerates failures
         ending = None if rank.leads else team.work(reports.append)
         members = [report.fields["peers"] for report in reports if report.kind == "members"]

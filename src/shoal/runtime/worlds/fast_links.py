@@ -4,9 +4,9 @@ A *site* is a host of the cluster, or an island whose links are all fast. The pe
 of device form a *fast group*, with NCCL between GPUs. Gloo between CPUs must be asked for: it copies through loopback
 TCP like Shoal's own transport, and costs more processor time for all but very large tensors.
 
-Neither backend authenticates or encrypts. A group therefore spans machines only where the run already uses plain TCP
-on any port, and otherwise listens on loopback. It never spans the hosts of a lab, because NCCL would use shared
-memory instead of their shaped links.
+Neither backend authenticates or encrypts. A group therefore spans machines only within a fast island, in a run that
+uses TCP on any port, and otherwise listens on loopback. It never spans the hosts of a lab, because NCCL would use
+shared memory instead of their shaped links.
 """
 
 from __future__ import annotations
@@ -24,6 +24,9 @@ from shoal.core.world import Peer
 from shoal.job import Job
 from shoal.utils.text import plural
 
+PLAIN = "tcp"
+"""The transport with which the user has waived encryption."""
+OVER_TCP = ("streams", PLAIN)
 FAST = Rule(latency_s=2e-3, bandwidth_bytes_per_s=1e9)
 """The slowest link between the hosts of a site: what 10 Gbps Ethernet delivers, with time for agreeing on the order."""
 FAST_WITHIN_HOST = Rule(latency_s=10e-3, bandwidth_bytes_per_s=125e6)
@@ -85,6 +88,12 @@ def fast_groups(facts: Mapping[Peer, Facts]) -> list[tuple[Peer, ...]]:
     return [tuple(group) for group in groups.values() if len(group) > 1]
 
 
+def is_secluded(facts: Mapping[Peer, Facts]) -> bool:
+    """Whether these peers are on one machine or in one fast island, where their traffic may be plain."""
+    is_island = len({one.site for one in facts.values()}) == 1 and all(one.trusted for one in facts.values())
+    return is_island or len({one.machine for one in facts.values()}) == 1
+
+
 def describe(facts: Mapping[Peer, Facts], transport: str) -> str:
     """The paths between these peers, for the user."""
     groups = fast_groups(facts)
@@ -101,7 +110,8 @@ def describe(facts: Mapping[Peer, Facts], transport: str) -> str:
 
 def ordinary_path(transport: str, *, gpus: bool) -> str:
     """The path of links that are not fast, for the user."""
-    return ("TCP" if transport == "streams" else transport) + (" through host memory" if gpus else "")
+    name = {"streams": "TCP", PLAIN: "unencrypted TCP"}.get(transport, transport)
+    return name + (" through host memory" if gpus else "")
 
 
 def site_of(job: Job, cluster: Cluster, peer: Peer, *, emulated: bool = False) -> Site | None:
@@ -112,7 +122,7 @@ def site_of(job: Job, cluster: Cluster, peer: Peer, *, emulated: bool = False) -
     """
     if not _allowed(job):
         return None
-    trusted = job.run.transport == "streams" and not emulated
+    trusted = job.run.transport in OVER_TCP and not emulated
     return site_in(cluster, peer, gloo=job.run.fast_links == "always", trusted=trusted)
 
 

@@ -35,11 +35,9 @@ def offered_host(route: str, setting: str | None) -> str:
     known = interfaces()
     if known.get(setting):
         return sorted(known[setting], key=lambda address: family(address) != family(route))[0]
-    with suppress(ValueError, OSError):
-        address = str(ipaddress.ip_address(setting.strip("[]")))
-        with socket.socket(family(address), socket.SOCK_DGRAM) as probe:
-            probe.bind((address, 0))
-        return address
+    with suppress(ValueError):
+        if address := own_address(str(ipaddress.ip_address(setting.strip("[]")))):
+            return address
     have = "; ".join(f"{name} ({', '.join(known[name]) or 'no address'})" for name in sorted(known))
     raise UserError(
         "this machine has no such interface or address",
@@ -96,12 +94,15 @@ def is_loopback(address: str) -> bool:
     return ipaddress.ip_address(address.partition("%")[0]).is_loopback
 
 
-def loopback(host: str) -> str | None:
-    """The loopback address that `host` resolves to; None unless it resolves to loopback addresses only."""
+def own_address(host: str) -> str | None:
+    """An address of `host` that this machine has, preferably one of IPv4 that others can reach; None if it has none."""
+    resolved = set[str]()
     with suppress(OSError):
-        resolved = sorted({str(where[0]) for *_, where in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)})
-        if resolved and all(map(is_loopback, resolved)):
-            return resolved[0]  # IPv4 before IPv6
+        resolved = {str(where[0]) for *_, where in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
+    for address in sorted(resolved, key=lambda address: (is_loopback(address), ":" in address, address)):
+        with suppress(OSError), socket.socket(family(address), socket.SOCK_DGRAM) as probe:
+            probe.bind((address, 0))
+            return address
     return None
 
 

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from shoal.core.world import Key, Message, Peer, Tag
+from shoal.errors import UserError
 from shoal.runtime.worlds import fast_links
 from shoal.runtime.worlds import process_addresses as addresses
 from shoal.runtime.worlds.engine.engine import Engine
@@ -80,6 +81,13 @@ class Backend:
             return
         published = await meeting.exchange("device", self._facts(meeting).to_json())
         facts = {peer: Facts.from_json(text) for peer, text in published.items()}
+        if everywhere and self._settings.transport != fast_links.PLAIN and not fast_links.is_secluded(facts):
+            raise UserError(
+                "Gloo and NCCL would carry the weights between machines without encryption",
+                key="run.collective",
+                value="engine",
+                hint=f'write "auto", or accept that with run.transport = "{fast_links.PLAIN}"',
+            )
         nccl = len({one.gpu for one in facts.values() if one.gpu and one.nccl}) == len(facts)
         if everywhere and not nccl:  # one engine serves all peers, and Gloo cannot send from a GPU
             facts = {peer: replace(one, backend="") if one.gpu else one for peer, one in facts.items()}
@@ -94,11 +102,13 @@ class Backend:
                 await self._try_groups(meeting, facts)
             return
         self._leaves_in_order = bool(groups)
+        peers = meeting.peers if everywhere else group
+        host = _bind(meeting, {peer: facts[peer] for peer in peers})
         self._engine = Engine(
             self._me,
-            meeting.peers if everywhere else group,
-            store=meeting.store,
-            host=_bind(meeting, {} if everywhere else {peer: facts[peer] for peer in group}),
+            peers,
+            store=await meeting.engine_store(peers, host),
+            host=host,
             device=self._device,
             deadline=self._settings.wait_deadline,
             send=lambda to, frame: self._send_control(to, frame, 0 if frame.purpose == "offer" else URGENT),

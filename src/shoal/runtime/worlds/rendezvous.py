@@ -2,7 +2,7 @@
 
 The store is torch's `TCPStore` at ``MASTER_ADDR:MASTER_PORT``, as set by torchrun, a script or Shoal's launcher, or as
 derived from srun's variables. The launcher hosts it if there is one (``TORCHELASTIC_USE_AGENT_STORE``), else the first
-peer.
+peer. Anybody may reach it, so the peers seal what they write with a secret (`shoal.runtime.worlds.launch_secret`).
 
 A peer advertises the source address of its route to the store, regardless of its host name. ``SHOAL_INTERFACE`` (an
 interface name or a local address) overrides that, and ``SHOAL_PORT_RANGE`` (``40000-40050``) restricts its ports.
@@ -18,7 +18,7 @@ import secrets
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -27,10 +27,12 @@ from torch.distributed import DistError
 
 from shoal.core.world import Peer
 from shoal.errors import BadMessage, PeerLost, ShoalError, UserError
+from shoal.runtime.worlds import launch_secret
 from shoal.runtime.worlds import process_addresses as addresses
+from shoal.runtime.worlds.sealed_store import KeyValues, SealedStore
 from shoal.runtime.worlds.slurm import as_torchrun
 from shoal.transport import Hello, refusal
-from shoal.transport.engines import HashStore, PrefixStore, Store, TCPStore, brief
+from shoal.transport.engines import HashStore, Store, TCPStore, brief
 from shoal.transport.greeting import reason
 from shoal.transport.lane import Lane
 from shoal.utils import system
@@ -50,12 +52,14 @@ class Coordinator:
         kept: a launcher hosts the store; otherwise the first peer does.
         attempt: distinguishes successive runs on one store. A launcher keeps it the same across restarts: see
             `shoal.runtime.worlds.rounds`.
+        secret: known only to the processes of the run. A store on loopback needs none.
     """
 
     host: str
     port: int
     kept: bool = False
     attempt: str = ""
+    secret: str = field(default="", repr=False)
 
     def environment(self) -> dict[str, str]:
         """The variables from which `from_environment` reads this; for child processes."""
@@ -64,6 +68,7 @@ class Coordinator:
             "MASTER_PORT": str(self.port),
             "TORCHELASTIC_USE_AGENT_STORE": str(self.kept),
             "TORCHELASTIC_RUN_ID": self.attempt,
+            launch_secret.VARIABLE: self.secret,
         }
 
     def __str__(self) -> str:
@@ -74,7 +79,7 @@ def from_environment(env: Mapping[str, str] = os.environ) -> Coordinator:
     """The coordinator as torchrun, srun, a script or Shoal's launcher wrote it into the environment.
 
     Raises:
-        UserError: ``MASTER_ADDR`` or ``MASTER_PORT`` is missing or cannot be used.
+        UserError: ``MASTER_ADDR`` or ``MASTER_PORT`` is missing or cannot be used, or the secret is too short.
     """
     env = as_torchrun(env)
     host = env.get("MASTER_ADDR", "").strip()
@@ -90,7 +95,8 @@ def from_environment(env: Mapping[str, str] = os.environ) -> Coordinator:
     if not port.isdigit() or not 0 < int(port) < 65536:
         raise UserError("not a port", key="MASTER_PORT", value=port, hint="write a number from 1 to 65535")
     kept = env.get("TORCHELASTIC_USE_AGENT_STORE", "").lower() == "true"
-    return Coordinator(host=host, port=int(port), kept=kept, attempt=env.get("TORCHELASTIC_RUN_ID", ""))
+    attempt = env.get("TORCHELASTIC_RUN_ID", "")
+    return Coordinator(host=host, port=int(port), kept=kept, attempt=attempt, secret=launch_secret.typed_secret(env))
 
 
 @contextmanager
@@ -101,9 +107,10 @@ def keep_store(host: str = "127.0.0.1", port: int = 0) -> Iterator[Coordinator]:
         UserError: the port is taken; names the process that holds it.
     """
     addresses.ask_again_soon()
-    store = _serve(host, port, 60.0)
+    store = serve_store(host, port, 60.0)
+    attempt = secrets.token_hex(4)
     try:
-        yield Coordinator(host=host, port=store.port, kept=True, attempt=secrets.token_hex(4))
+        yield Coordinator(host=host, port=store.port, kept=True, attempt=attempt, secret=launch_secret.new_secret())
     finally:
         del store
 
@@ -128,7 +135,7 @@ async def meet(
     host = "127.0.0.1"
     where = "the store"
     if coordinator is None:
-        store: Store = HashStore() if HashStore else _serve(host, 0, deadline)
+        store: KeyValues = HashStore() if HashStore else serve_store(host, 0, deadline)
     else:
         store, host = await _find(coordinator, me, min(peers), allowed, deadline)
         where = str(coordinator)
@@ -141,8 +148,8 @@ async def meet(
 
 async def _find(
     coordinator: Coordinator, me: Peer, first: Peer, allowed: range | None, deadline: float
-) -> tuple[Store, str]:
-    """The store, prefixed for this run, and the address that this machine advertises."""
+) -> tuple[KeyValues, str]:
+    """The store, sealed for this run, and the address that this machine advertises."""
     addresses.ask_again_soon()
     lane = Lane("find the store")
     try:
@@ -152,11 +159,13 @@ async def _find(
             if allowed is not None and coordinator.port not in allowed:
                 hint = f"let {addresses.PORT_RANGE} include it, or choose another"
                 raise UserError("outside the allowed ports", key="MASTER_PORT", value=coordinator.port, hint=hint)
-            store = await lane.submit(partial(_serve, coordinator.host, coordinator.port, deadline))
+            store = await lane.submit(partial(serve_store, coordinator.host, coordinator.port, deadline))
         route = await _reach(coordinator, keeper, lane, deadline)
+        if not coordinator.secret and not addresses.is_loopback(route):
+            raise UserError("not set", key=launch_secret.VARIABLE, hint=launch_secret.HINT)
         host = addresses.offered_host(route, os.environ.get(addresses.INTERFACE))
-        known = store or await lane.submit(partial(_connect, coordinator, deadline))
-        return PrefixStore(f"shoal/{coordinator.attempt}", known), host
+        known = store or await lane.submit(partial(connect_store, coordinator.host, coordinator.port, deadline))
+        return SealedStore(known, coordinator.secret, f"rendezvous {coordinator.attempt}"), host
     finally:
         store = None  # the traceback of an error does not keep it alive
         lane.finish()
@@ -167,7 +176,7 @@ class Rendezvous:
     """The peers of one run; a `shoal.transport.Meeting`. Made by `meet`, ended by `close`.
 
     Args:
-        store: prefixed for this run.
+        store: private to this run.
         host: the address that this machine advertises.
         where: the store's address, for errors.
         deadline: seconds for the whole start, which ends at `until` of the loop's clock.
@@ -175,10 +184,11 @@ class Rendezvous:
     """
 
     hello: Hello
+    key: bytes
 
     def __init__(
         self,
-        store: Store,
+        store: KeyValues,
         *,
         me: Peer,
         peers: Sequence[Peer],
@@ -198,6 +208,7 @@ class Rendezvous:
         self._neighbours = 1
         self._until = asyncio.get_running_loop().time() + deadline if until is None else until
         self._lane = Lane("rendezvous")
+        self._engine_store: TCPStore | None = None
 
     async def join(self, digest: str = "") -> Rendezvous:
         """Claim this peer's name and wait for all others. Raises as `meet` does, after closing itself."""
@@ -205,6 +216,7 @@ class Rendezvous:
             undo.callback(self.close)
             run = await self._set_default("run", secrets.token_hex(16))
             self.hello = Hello(run=run, peer=self._me, digest=digest)
+            self.key = bytes.fromhex(await self._set_default("key", launch_secret.new_secret()))
             listed = json.loads(await self._set_default("peers", json.dumps(self.peers)))
             if tuple(listed) != self.peers:
                 raise UserError(
@@ -231,21 +243,19 @@ class Rendezvous:
         Raises:
             PeerLost: peers are missing at the deadline; names them.
         """
-        loop = asyncio.get_running_loop()
-        keys = [f"{topic}/{peer}" for peer in self.peers]
-        await self._ask(partial(self.store.set, f"{topic}/{self._me}", mine))
-        pause = _FIRST_PAUSE
-        while not await self._ask(partial(self.store.check, keys)):
-            if loop.time() > self._until:
-                there = [await self._ask(partial(self.store.check, [key])) for key in keys]
-                missing = [peer for peer, is_there in zip(self.peers, there, strict=True) if not is_there]
-                also = f"; missing are {', '.join(missing)} of {', '.join(self.peers)}" if len(missing) > 1 else ""
-                why = f"did not come to {self._where} within {self.deadline:g} s{also}"
-                raise PeerLost((missing or self.peers[-1:])[0], 0, why)
-            await asyncio.sleep(pause)
-            pause = min(1.5 * pause, _LONGEST_PAUSE)
-        values = await self._ask(partial(self.store.multi_get, keys))
-        return {peer: value.decode() for peer, value in zip(self.peers, values, strict=True)}
+        await self._publish(topic, mine)
+        return await self._collect(topic, self.peers)
+
+    async def engine_store(self, group: Sequence[Peer], host: str) -> Store:
+        """See `Meeting.engine_store`. Through the run's own store, a stranger could redirect the engine's traffic."""
+        first = min(group)
+        if self._me == first:
+            store = await self._lane.submit(partial(serve_store, host, 0, self.deadline))
+            self._engine_store = store  # the others need it even if this peer's engine closes
+            await self._publish("engine", json.dumps([host, store.port]))
+            return store
+        published = await self._collect("engine", [first])
+        return await self._lane.submit(partial(connect_store, *json.loads(published[first]), self.deadline))
 
     def listen(self) -> socket.socket:
         return addresses.listen(self.host, self.ports, needed=self._neighbours)
@@ -260,10 +270,11 @@ class Rendezvous:
             )
 
     def close(self) -> None:
-        """Release the store."""
+        """Release the stores."""
         self._lane.finish()
         self._lane.join(1.0)
         vars(self).pop("store", None)
+        self._engine_store = None
 
     def _check(self, published: Mapping[Peer, dict[str, Any]]) -> None:
         """Check that all peers have the same plan and version, and advertise mutually reachable addresses."""
@@ -285,6 +296,25 @@ class Rendezvous:
                     hint=f"use one address family for MASTER_ADDR, or set {addresses.INTERFACE} to such an address",
                 )
 
+    async def _publish(self, topic: str, mine: str) -> None:
+        await self._ask(partial(self.store.set, f"{topic}/{self._me}", mine))
+
+    async def _collect(self, topic: str, peers: Sequence[Peer]) -> dict[Peer, str]:
+        loop = asyncio.get_running_loop()
+        keys = [f"{topic}/{peer}" for peer in peers]
+        pause = _FIRST_PAUSE
+        while not await self._ask(partial(self.store.check, keys)):
+            if loop.time() > self._until:
+                there = [await self._ask(partial(self.store.check, [key])) for key in keys]
+                missing = [peer for peer, is_there in zip(peers, there, strict=True) if not is_there]
+                also = f"; missing are {', '.join(missing)} of {', '.join(peers)}" if len(missing) > 1 else ""
+                why = f"did not come to {self._where} within {self.deadline:g} s{also}"
+                raise PeerLost((missing or peers[-1:])[0], 0, why)
+            await asyncio.sleep(pause)
+            pause = min(1.5 * pause, _LONGEST_PAUSE)
+        values = await self._ask(partial(self.store.multi_get, keys))
+        return {peer: value.decode() for peer, value in zip(peers, values, strict=True)}
+
     async def _set_default(self, key: str, value: str) -> str:
         """Set `key` to `value` unless it is set already, and return what it holds."""
         return (await self._ask(partial(self.store.compare_set, key, "", value))).decode()
@@ -296,12 +326,16 @@ class Rendezvous:
             raise ShoalError(f"the store at {self._where} does not answer any more: {brief(error)}") from None
 
 
-def _serve(host: str, port: int, deadline: float) -> TCPStore:
-    """Host a store. torch listens on all addresses by default; for a loopback `host`, listen only there."""
+def serve_store(host: str, port: int, deadline: float) -> TCPStore:
+    """Host a store that listens only at `host`, or at all addresses if a router translates that to this machine.
+
+    Raises:
+        UserError: the port is taken; names the process that holds it.
+    """
     serve = partial(_STORE, host, is_master=True, timeout=timedelta(seconds=deadline))
     try:
-        if alone := addresses.loopback(host):
-            sock = socket.create_server((alone, port), family=addresses.family(alone), backlog=1024)
+        if address := addresses.own_address(host):
+            sock = socket.create_server((address, port), family=addresses.family(address), backlog=1024)
             return serve(port=sock.getsockname()[1], master_listen_fd=sock.detach())
         return serve(port=port)
     except (DistError, OSError) as error:
@@ -315,12 +349,11 @@ def _serve(host: str, port: int, deadline: float) -> TCPStore:
         ) from None
 
 
-def _connect(coordinator: Coordinator, deadline: float) -> TCPStore:
+def connect_store(host: str, port: int, deadline: float) -> TCPStore:
     try:
-        wait = timedelta(seconds=deadline)
-        return _STORE(coordinator.host, coordinator.port, is_master=False, timeout=wait)
+        return _STORE(host, port, is_master=False, timeout=timedelta(seconds=deadline))
     except DistError as error:
-        raise ShoalError(f"the server at {coordinator} is not a store: {brief(error)}") from None
+        raise ShoalError(f"the server at {addresses.spoken(host, port)} is not a store: {brief(error)}") from None
 
 
 async def _reach(coordinator: Coordinator, keeper: Peer | None, lane: Lane, deadline: float) -> str:

@@ -1,8 +1,8 @@
 """Externally launched workers: torchrun, srun, or anything that sets RANK and WORLD_SIZE.
 
 Rank n is the worker of the n-th device in name order. Rank 0 gathers all slots, prepares the run and broadcasts job,
-cluster and plan through the store. All ranks therefore run the same job even if their files differ, and each machine
-has a complete run folder even if it is not shared.
+cluster and plan through the round's sealed store. All ranks therefore run the same job even if their files differ, and
+each machine has a complete run folder even if it is not shared.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from shoal.runtime.processes.session import run_session
 from shoal.runtime.worker import Report, RunFolder
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.runtime.worlds.rounds import wait_for_key
-from shoal.transport.engines import Store
+from shoal.runtime.worlds.sealed_store import KeyValues
 from shoal.utils.signals import StopSignals
 from shoal.utils.terminal import echo
 
@@ -60,7 +60,7 @@ class ErrorDeduplicator:
         leads: this is rank 0, which always prints: its summary gives the reason for its failure.
     """
 
-    def __init__(self, store: Store, terminal: str, *, leads: bool) -> None:
+    def __init__(self, store: KeyValues, terminal: str, *, leads: bool) -> None:
         self._store = store
         self._terminal = terminal
         self._leads = leads
@@ -130,12 +130,13 @@ class RankedRun:
 
 
 @contextmanager
-def assemble(here: RankInfo, make: Make, home: Path) -> Iterator[RankedRun]:
+def assemble(here: RankInfo, make: Make, home: Path, runs: Path) -> Iterator[RankedRun]:
     """Agree on the run with the other ranks. While entered, one of them hosts the store if the launcher does not.
 
     Args:
         make: called on rank 0 only.
         home: the folder of the job file on this machine.
+        runs: the folder of all runs.
 
     Raises:
         Exception: on rank 0, any error of `make`.
@@ -143,7 +144,7 @@ def assemble(here: RankInfo, make: Make, home: Path) -> Iterator[RankedRun]:
         PeerLost: a rank did not arrive, or rank 0 does not answer.
     """
     slot = Slot.here(here.local)
-    with gathered(here, slot.to_json()) as (coordinator, start):
+    with gathered(here, slot.to_json(), shared=[runs]) as (coordinator, start):
         terminal = slot.machine if here.keeps is None else ""  # srun brings all output to one
         terminal = f"of rank {here.rank}" if here.by_hand else terminal
         errors = ErrorDeduplicator(start.store, terminal, leads=here.leads)
@@ -156,7 +157,11 @@ def assemble(here: RankInfo, make: Make, home: Path) -> Iterator[RankedRun]:
 
 
 def _prepare(
-    store: Store, make: Callable[[Callable[[Path], int]], Prepared], errors: ErrorDeduplicator, size: int, home: Path
+    store: KeyValues,
+    make: Callable[[Callable[[Path], int]], Prepared],
+    errors: ErrorDeduplicator,
+    size: int,
+    home: Path,
 ) -> Prepared:
     """Prepare the run and broadcast it, or the failure, so that the other ranks do not keep waiting."""
     folder_sent = False
@@ -191,7 +196,7 @@ def _prepare(
     return prepared
 
 
-def check_protocols(store: Store, size: int) -> None:
+def check_protocols(store: KeyValues, size: int) -> None:
     """Refuse processes that could not read the job. Those of protocol 1 do not name theirs.
 
     Raises:
@@ -204,7 +209,7 @@ def check_protocols(store: Store, size: int) -> None:
             raise UserError(f"rank {rank} {uses}; rank 0 uses {PROTOCOL}", hint="install one version of Shoal")
 
 
-def _receive(store: Store, here: RankInfo, errors: ErrorDeduplicator, home: Path) -> Prepared:
+def _receive(store: KeyValues, here: RankInfo, errors: ErrorDeduplicator, home: Path) -> Prepared:
     """Receive the run from rank 0, writing the local run folder if it is not shared.
 
     The job's modules and files have the same paths relative to the job file as on rank 0's machine.

@@ -24,7 +24,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from shoal.errors import PeerError, ShoalError, UserError
-from shoal.runtime.processes.managers.protocol import START_SECONDS, Assignment, Channel, ManagerRequest
+from shoal.runtime.processes.managers.protocol import START_SECONDS, Assignment, Channel, Encrypted, ManagerRequest
+from shoal.runtime.worlds.launch_secret import new_secret
 from shoal.utils import prctl
 from shoal.utils.installation import install_command
 from shoal.utils.signals import StopSignals
@@ -115,7 +116,7 @@ class Driver:
         self._inbox = queue.Queue[tuple[int, dict[str, Any]]](maxsize=1000)
         self._tasks: dict[int, Channel] = {}
         self._nodes: dict[int, str] = {}
-        self._token = secrets.token_hex(16)
+        self._key = new_secret()
         self._stack = ExitStack()
         self._placed = False
         self._finished = False
@@ -131,7 +132,7 @@ class Driver:
             manager=name,
             host=session["host"],
             port=self._listen(session["host"]),
-            token=self._token,
+            key=self._key,
             arguments=list(arguments),
             folder=os.getcwd(),
             shared=[str(path) for path in shared],
@@ -147,8 +148,9 @@ class Driver:
                 raise UserError(f"node {task['node']} does not share this path", file=path, hint=hint)
             self._nodes[task["rank"]] = task["node"]
         self._placed = True
+        secret = new_secret()  # unlike the key, it does not pass through the manager
         for channel in self._tasks.values():
-            channel.send(start=True)
+            channel.send(secret=secret)
 
     def supervise(self, job: Job) -> int:
         """Show the ranks' output until all have exited, and return the run's exit status."""
@@ -237,12 +239,15 @@ class Driver:
     def _accept(self, server: socket.socket) -> None:
         with suppress(OSError):
             while True:
-                _in_background(self._admit, Channel(server.accept()[0]))
+                _in_background(self._admit, server.accept()[0])
 
-    def _admit(self, channel: Channel) -> None:
+    def _admit(self, connection: socket.socket) -> None:
+        try:
+            channel = Channel(connection, Encrypted(connection, self._key, is_server=True))
+        except OSError:  # not a task of this run
+            return connection.close()
         greeting = channel.receive()
-        known = secrets.compare_digest(ascii(greeting.get("token")), ascii(self._token))
-        if not known or self._tasks.setdefault(greeting["rank"], channel) is not channel:  # Spark may retry a stage
+        if not greeting or self._tasks.setdefault(greeting["rank"], channel) is not channel:  # Spark may retry a stage
             return channel.close()
         self._inbox.put((greeting["rank"], greeting))
         return self._collect(greeting["rank"], channel)

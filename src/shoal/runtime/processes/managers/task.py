@@ -12,7 +12,8 @@ from collections.abc import Mapping
 from contextlib import closing
 from typing import IO
 
-from shoal.runtime.processes.managers.protocol import STARTED_ON, Assignment, Channel
+from shoal.runtime.processes.managers.protocol import STARTED_ON, Assignment, Channel, Encrypted
+from shoal.runtime.worlds import launch_secret
 from shoal.runtime.worlds.slurm import KEEPER
 from shoal.utils import prctl
 from shoal.utils.imports import module_command
@@ -41,12 +42,13 @@ def run_rank(assignment: Assignment, variables: Mapping[str, str] | None = None)
     environment |= {"PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}
     try:
         connection = socket.create_connection((assignment.host, assignment.port), CONNECT_SECONDS)
+        encrypted = Encrypted(connection, assignment.key, is_server=False)
     except OSError as error:
         raise ConnectionError(f"{node} cannot reach {assignment.host}:{assignment.port} ({error})") from None
-    connection.settimeout(None)
-    with closing(Channel(connection)) as driver:
-        driver.send(token=assignment.token, rank=rank, node=node, missing=_missing(assignment))
-        if driver.receive().get("start"):
+    with closing(Channel(connection, encrypted)) as driver:
+        driver.send(rank=rank, node=node, missing=_missing(assignment))
+        if secret := driver.receive().get("secret"):  # the signal to start
+            environment[launch_secret.VARIABLE] = secret
             driver.send(status=_supervise(assignment, environment, driver))
 
 
