@@ -169,7 +169,7 @@ def write_sources(suffix):
     Path("code/src").mkdir(parents=True)
     Path("code/README.md").write_text(PROSE)
     for number in range(5):
-        Path(f"code/src/{number}{suffix}").write_text(PROSE * (50 + number), "utf-16" if number % 2 else "utf-8")
+        Path(f"code/src/{number}{suffix}").write_text(PROSE * (50 + number), "utf-8-sig" if number % 2 else "utf-8")
 
 
 @pytest.mark.parametrize("suffix", [".js", ""])

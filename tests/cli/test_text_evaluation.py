@@ -67,7 +67,7 @@ def test_a_model_is_scored_on_any_text_without_a_run(
     assert result["bytes"] == len((TEXT + OTHER).encode())
 
     expected = plain_scores(model, tokenizer, [OTHER], 10)
-    Path("windows.txt.gz").write_bytes(gzip.compress(OTHER.replace("\n", "\r\n").encode("utf-16")))
+    Path("windows.txt.gz").write_bytes(gzip.compress(OTHER.replace("\n", "\r\n").encode("utf-8-sig")))
     write_records(Path("other.jsonl"), [{"id": 1, "text": OTHER}])
     for file in ("windows.txt.gz", "other.jsonl"):
         assert values(evaluated(shoal, "model", file, "--sequence", 10)) == expected

@@ -180,7 +180,7 @@ def test_a_tokenizer_without_a_tokenizer_json(folder: Path) -> None:
     tokenizers.Tokenizer.from_file(str(folder / "tokenizer.json")).model.save(str(folder))
     (folder / "tokenizer.json").unlink()
     (folder / "tokenizer_config.json").write_text('{"tokenizer_class": "GPT2Tokenizer"}')
-    corpus = load(folder, [{"prompt": "a", "completion": " f\ud83d"}], template="none")
+    corpus = load(folder, [{"prompt": "a", "completion": " f?"}], template="none")
     assert texts(corpus) == ["a{ f?<|endoftext|>}"] and corpus.encode(" f") == [256]
 
 

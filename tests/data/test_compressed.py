@@ -7,6 +7,7 @@ import gzip
 import json
 import lzma
 from collections.abc import Callable
+from compression import zstd
 from pathlib import Path
 
 import pytest
@@ -21,19 +22,11 @@ RECORDS = "".join(json.dumps({"text": line}) + "\n" for line in TEXT.splitlines(
 TABLE = "text\n" + "".join(f'"{line}"\n' for line in TEXT.splitlines())
 
 
-def zstd(content: bytes) -> bytes:
-    pyarrow = pytest.importorskip("pyarrow", reason="needs shoal[parquet]")
-    into = pyarrow.BufferOutputStream()
-    with pyarrow.CompressedOutputStream(into, "zstd") as file:
-        file.write(content)
-    return into.getvalue().to_pybytes()
-
-
 KINDS: dict[str, Callable[[bytes], bytes]] = {
     ".gz": gzip.compress,
     ".bz2": bz2.compress,
     ".xz": lzma.compress,
-    ".zst": zstd,
+    ".zst": zstd.compress,
 }
 
 
@@ -48,7 +41,7 @@ def load(folder: Path, file: str, source: str = "files", **given: object) -> Tex
 @pytest.mark.parametrize("ending", KINDS)
 def test_texts_and_records(tmp_path: Path, ending: str) -> None:
     for name, source, content in (
-        ("a.txt", "files", TEXT.encode("utf-16")),
+        ("a.txt", "files", TEXT.replace("\n", "\r\n").encode()),
         ("a.jsonl", "records", RECORDS.encode()),
         ("a.csv", "records", TABLE.encode("utf-8-sig")),
     ):

@@ -1,4 +1,4 @@
-"""Text files in any encoding give the same text, or an error that names the file."""
+"""Text files give the same text in the job's encoding, or an error that names the file and the line."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 
 from shoal import data
 from shoal.data import documents
+from shoal.data.shards import ShardedCorpus
 from shoal.data.text import TextCorpus, find_files
 from shoal.errors import Notice, UserError
 
@@ -47,62 +48,87 @@ def test_lines_end_alike_whatever_system_they_come_from(
     for size in (documents.CHUNK, 7, 1):  # an end lies across what is read at once
         monkeypatch.setattr(documents, "CHUNK", size)
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / f"cache-{size}"))
-        assert rows(load(tmp_path, "saved.txt")) == rows(plain)
+        assert rows(load(tmp_path, "saved.txt", encoding=encoding)) == rows(plain)
     raw = load(tmp_path, "saved.txt", encoding="bytes", held_out=0.0)
     assert rows(raw)[0][:-1] == TEXT.replace("\n", end).encode(encoding)
 
 
+@pytest.fixture(params=["files", "shards"])
+def source(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+def learned(folder: Path, source: str, **given: Any) -> str:
+    table = {"tokenizer": "bytes", "sequence": 8, "held_out": 0.0, "args": {}} | given
+    corpus = data.load(source=source, base=folder, files=["*"], **table)
+    if isinstance(corpus, TextCorpus):
+        return corpus.decode(corpus.rows.train.tolist())
+    assert isinstance(corpus, ShardedCorpus)
+    return "".join(corpus.decode(corpus.store.read(number).tolist()) for number in range(len(corpus.index.shards)))
+
+
+def test_a_byte_order_mark_is_not_part_of_the_text(tmp_path: Path, source: str, told: Any) -> None:
+    (tmp_path / "plain.txt").write_text(TEXT, encoding="utf-8")
+    (tmp_path / "saved.txt").write_text(TEXT, encoding="utf-8-sig")
+    assert learned(tmp_path, source) == learned(tmp_path, source, encoding="UTF8") == f"{TEXT}\0"
+    assert {*told()} == {"data: dropped 1 file: a copy of another (saved.txt)"}
+
+
 @pytest.mark.parametrize(
-    ("mark", "encoding"),
+    ("mark", "codec", "setting"),
     [
-        (codecs.BOM_UTF8, "utf-8"),
-        (codecs.BOM_UTF16_LE, "utf-16-le"),
-        (codecs.BOM_UTF16_BE, "utf-16-be"),
-        (codecs.BOM_UTF32_LE, "utf-32-le"),
-        (codecs.BOM_UTF32_BE, "utf-32-be"),
+        (codecs.BOM_UTF16_LE, "utf-16-le", "utf-16"),
+        (codecs.BOM_UTF16_BE, "utf-16-be", "utf-16"),
+        (codecs.BOM_UTF32_LE, "utf-32-le", "utf-32"),
+        (b"", "utf-16-le", "utf-16-le"),
     ],
 )
-def test_a_byte_order_mark_says_what_a_text_is_in(
-    tmp_path: Path, mark: bytes, encoding: str, monkeypatch: pytest.MonkeyPatch, told: Any
+def test_wide_text_is_refused_by_name_and_not_skipped_as_binary(
+    tmp_path: Path, source: str, mark: bytes, codec: str, setting: str
 ) -> None:
+    name = "saved.log" if mark else "saved.txt"
+    (tmp_path / name).write_bytes(mark + TEXT.encode(codec))
+    assert learned(tmp_path, source, encoding=setting) == f"{TEXT}\0"
     (tmp_path / "plain.txt").write_text(TEXT, encoding="utf-8")
-    (tmp_path / "saved.txt").write_bytes(mark + TEXT.encode(encoding))
-    plain = load(tmp_path, "plain.txt")
-    assert b"".join(part[:-1] for part in rows(plain)).decode() == TEXT
-    monkeypatch.setattr(documents, "CHUNK", 101)  # characters lie across the ends of what is read at once
-    assert rows(load(tmp_path, "saved.txt")) == rows(plain)
-    assert rows(load(tmp_path, "*.txt")) == rows(plain), "a copy in another encoding is a copy"
-    assert told() == ["data: dropped 1 file: a copy of another (saved.txt)"]
+    with pytest.raises(UserError, match=rf"{name}:1 is .*not UTF-8 .*--set data.encoding={setting if mark else ''}"):
+        learned(tmp_path, source)
 
 
-def test_a_legacy_encoding_is_refused_by_name_until_the_job_says_it(tmp_path: Path) -> None:
-    (tmp_path / "new.txt").write_text("Äpfel\n" * 9, encoding="utf-8")
-    (tmp_path / "old.txt").write_bytes(PLAIN.encode("cp1252"))
-    shown = (
-        r"data.encoding: old.txt is not UTF-8.*encoding = \"cp1252\" if this looks correct: \"[^\"]*Grüße aus Zürich"
-    )
-    with pytest.raises(UserError, match=shown):
-        load(tmp_path)
-    found = load(tmp_path, encoding="windows-1252", held_out=0.0)
-    assert rows(found) == ("Äpfel\n".encode() * 9 + b"\0" + PLAIN.encode() + b"\0", b"")
-    with pytest.raises(UserError, match=r"old.txt is neither UTF-8 nor shift_jis"):
-        load(tmp_path, encoding="shift_jis")
+@pytest.mark.parametrize("first", ["Notes\n", '<meta charset="iso-8859-1">\n', "# -*- coding: cp1252 -*-\n"])
+def test_a_legacy_encoding_is_refused_by_name_until_the_job_says_it(tmp_path: Path, source: str, first: str) -> None:
+    (tmp_path / "old.txt").write_bytes((first + PLAIN).encode("cp1252"))
+    with pytest.raises(UserError, match=r"data.encoding: old.txt:2 is not UTF-8 .*save it as UTF-8, or name the enc"):
+        learned(tmp_path, source)
+    assert learned(tmp_path, source, encoding="windows-1252") == f"{first}{PLAIN}\0"
+    with pytest.raises(UserError, match=r"old.txt:2 is not shift_jis"):
+        learned(tmp_path, source, encoding="shift_jis")
+    (tmp_path / "new.txt").write_text("Obst\nÄpfel\n" * 9, encoding="utf-8")
+    with pytest.raises(UserError, match=r"new.txt:2 is UTF-8, not cp1252 .*; save all files in one encoding"):
+        learned(tmp_path, source, encoding="cp1252")
 
 
-@pytest.mark.parametrize(
-    "first",
-    ['<meta charset="iso-8859-1">\n', "<?xml version='1.0' encoding='windows-1252'?>\n", "# -*- coding: cp1252 -*-\n"],
-)
-def test_a_file_may_declare_what_it_is_in(tmp_path: Path, first: str) -> None:
-    (tmp_path / "page").write_bytes((first + PLAIN).encode("cp1252"))
-    assert rows(load(tmp_path, held_out=0.0))[0].decode() == f"{first}{PLAIN}\0"
-
-
-def test_a_text_that_was_cut_off_keeps_its_bytes(tmp_path: Path, told: Any) -> None:
-    cut = TEXT.encode()[: TEXT.encode().rindex("ü".encode()) + 1]
+def test_a_damaged_file_is_dropped_up_to_a_thousandth_of_the_text(tmp_path: Path, source: str, told: Any) -> None:
+    cut = "encoding: latin-1\nGrüße\nGrü".encode()[:-1]
     (tmp_path / "cut.txt").write_bytes(cut)
-    assert rows(load(tmp_path, held_out=0.0))[0] == cut + b"\0"
-    assert told() == ["data: noted 1 file: UTF-8 with damaged characters (cut.txt)"]
+    (tmp_path / "photo.jpg").write_bytes(bytes(range(256)) * 99)
+    (tmp_path / "sound.txt").write_text("a" * (998 * len(cut)))
+    with pytest.raises(UserError, match=r"cut.txt:3 is not UTF-8 \(0.1 % of the data cannot be decoded"):
+        learned(tmp_path, source)
+    (tmp_path / "sound.txt").write_text("a" * (999 * len(cut)))
+    assert learned(tmp_path, source) == "a" * (999 * len(cut)) + "\0"
+    assert told() == ["data: dropped 1 file: not UTF-8 (cut.txt)", "data: dropped 1 file: not text (photo.jpg)"]
+
+
+@pytest.mark.parametrize("held_out", [0.1, 0.2, 0.3])
+def test_a_long_line_is_cut_between_characters(
+    tmp_path: Path, held_out: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    line = "天地玄黄🐟" * 101
+    (tmp_path / "a.txt").write_text(line, encoding="utf-8")
+    assert "".join(part[:-1].decode() for part in rows(load(tmp_path, held_out=held_out))) == line
+    monkeypatch.setattr(documents, "CHUNK", 50)
+    document = documents.document_in(tmp_path / "a.txt", None)
+    assert document is not None and "".join(piece.decode() for piece in document.read()) == line
 
 
 def test_what_is_no_text_is_left_out_and_told_each_time(tmp_path: Path, told: Any) -> None:
@@ -118,12 +144,10 @@ def test_what_is_no_text_is_left_out_and_told_each_time(tmp_path: Path, told: An
     assert rows(as_it_is)[0] == (tmp_path / "photo.jpg").read_bytes() + b"\0"
 
 
-@pytest.mark.parametrize(
-    ("name", "why"), [("cp12", "no such encoding"), ("utf-7", "cannot be distinguished from UTF-8")]
-)
-def test_an_encoding_that_cannot_be_used_is_refused(tmp_path: Path, name: str, why: str) -> None:
+@pytest.mark.parametrize("name", ["cp12", "hex"])
+def test_an_encoding_that_cannot_be_used_is_refused(tmp_path: Path, name: str) -> None:
     (tmp_path / "a.txt").write_text(TEXT, encoding="utf-8")
-    with pytest.raises(UserError, match=rf"data.encoding: .*{why}, got '{name}'"):
+    with pytest.raises(UserError, match=rf"data.encoding: no such encoding, got '{name}'"):
         load(tmp_path, encoding=name)
 
 

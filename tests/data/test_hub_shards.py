@@ -1,6 +1,7 @@
 """A sharded corpus whose dataset stays on a local Hub, from which it is read in ranges."""
 
 import gzip
+import io
 import json
 import random
 import shutil
@@ -10,6 +11,7 @@ from concurrent.futures import CancelledError, ThreadPoolExecutor
 import huggingface_hub
 import pyarrow
 import pytest
+from pyarrow import parquet
 
 import hub_repositories
 from hub_repositories import parquet_files
@@ -19,7 +21,7 @@ from shoal.data.hub_datasets.source import Unreachable
 from shoal.data.shards import hub as hub_reader
 from shoal.data.shards import readers, surveying
 from shoal.data.shards.parts import Part, Reading
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
 from shoal.utils import cancellation
 from shoal.utils import hub as hub_client
 
@@ -125,6 +127,7 @@ def test_run_begins_with_the_heads_of_large_compressed_files(hub, tmp_path, monk
     monkeypatch.setattr(hub_reader, "HEAD_BYTES", 10_000)
     monkeypatch.setattr(remote_records, "REQUEST_BYTES", 1 << 15)
     monkeypatch.setattr(remote_records, "_HEAD_BYTES", 1 << 16)
+    monkeypatch.setattr(gzip, "READ_BUFFER_SIZE", 1 << 13)
     documents = texts(6000)
     files = {f"train-{each}.json.gz": gzip.compress(json_lines(documents[each::4])) for each in range(4)}
     corpus = load(published(hub, files), tmp_path, held_out=0.05)
@@ -132,6 +135,31 @@ def test_run_begins_with_the_heads_of_large_compressed_files(hub, tmp_path, monk
     assert sum(nbytes for path, nbytes in hub.ranges if path != "train-0.json.gz") < len(files["train-0.json.gz"]) / 3
     text = b"".join(corpus.store.read(number).tobytes() for number in range(len(corpus.index.shards)))
     assert sorted(text.decode().split("\0")[:-1]) == sorted(documents)
+
+
+@pytest.mark.parametrize("name", ["train.jsonl", "train.parquet"])
+def test_marks_and_names_count_for_each_record(hub, name):
+    documents = texts(60)
+    rows = [{"text": None, "Content": None, "train": number % 3 > 0} for number in range(60)]
+    for number, row in enumerate(rows):
+        row["Content" if number > 40 else "text"] = documents[number]
+    content = io.BytesIO("".join(f"{json.dumps(row)}\n" for row in rows).encode())
+    if name.endswith(".parquet"):
+        content = io.BytesIO()
+        parquet.write_table(pyarrow.Table.from_pylist(rows), content)
+    with pytest.warns(Notice, match='dropping records: marked by "train" as not to be learned'):
+        _, read = documents_in(published(hub, {name: content.getvalue()}))
+    assert [*filter(None, read)] == [text for number, text in enumerate(documents) if number % 3]
+
+
+def test_a_few_undecodable_records_are_dropped_and_more_stop_the_reading(hub):
+    documents = texts(40)
+    damaged = '{"text": "déjà"}\n'.encode("cp1252")
+    with pytest.warns(Notice, match=r"dropping records: not UTF-8 \(first: .*train.jsonl\)"):
+        _, read = documents_in(published(hub, {"train.jsonl": damaged + json_lines(documents)}))
+    assert [*filter(None, read)] == documents
+    with pytest.warns(Notice), pytest.raises(UserError, match=r"a line of .*train.jsonl is not UTF-8 .*; download"):
+        documents_in(published(hub, {"train.jsonl": json_lines(documents) + damaged * 9}))
 
 
 def test_only_some_files_of_a_huge_dataset_are_used(hub, monkeypatch):

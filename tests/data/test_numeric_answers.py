@@ -31,7 +31,7 @@ def records(folder, separator, answers, *, encoding="utf-8", title=(), footer=()
     rows = [[f"Sum {number}", answer] for number, answer in enumerate(answers)]
     csv.writer(text, delimiter=separator).writerows([*title, ["question", "answer"], *rows, *footer])
     (folder / "sums.csv").write_bytes(text.getvalue().encode(encoding))
-    unset = dict.fromkeys(["validation", "encoding", "fields", "template"])
+    unset = dict.fromkeys(["validation", "fields", "template"]) | {"encoding": encoding}
     corpus = load_sequences(
         "grpo", source="records", files=["sums.csv"], tokenizer="bytes", sequence=64, held_out=0, base=folder, **unset
     )

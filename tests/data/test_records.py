@@ -82,7 +82,8 @@ FORMS = {
 def test_every_form_says_the_same(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(json_values, "CHUNK", 50)  # records lie across the ends of what is read at once
     (tmp_path / name).write_bytes(FORMS[name])
-    assert said(load(tmp_path, name)) == [text + "\0" for text in TEXTS]
+    encoding = "utf-16" if name in ("wide.ndjson", "Unicode Text.TSV") else None
+    assert said(load(tmp_path, name, encoding=encoding)) == [text + "\0" for text in TEXTS]
 
 
 @pytest.mark.system

@@ -286,19 +286,21 @@ def test_a_received_index_names_no_file_and_takes_only_its_own_shards(tmp_path: 
 
 @pytest.mark.parametrize("nbytes", [100, 40_000])
 @pytest.mark.parametrize(
-    ("name", "save"),
+    ("name", "encoding", "pack"),
     [
-        ("a.txt", lambda text: b"\xef\xbb\xbf" + text.replace("\n", "\r\n").encode()),
-        ("a.txt", lambda text: text.encode("utf-16")),
-        ("a.txt", lambda text: text.encode("cp1253")),
-        ("a.txt.gz", lambda text: gzip.compress(text.encode())),
-        ("a.txt.bz2", lambda text: bz2.compress(text.encode("utf-16"))),
+        ("a.txt", "utf-8-sig", bytes),
+        ("a.txt", "utf-16", bytes),
+        ("a.txt", "cp1253", bytes),
+        ("a.txt.gz", "utf-8", gzip.compress),
+        ("a.txt.bz2", "utf-16", bz2.compress),
     ],
 )
-def test_text_is_read_however_it_was_saved(name: str, save: Callable[[str], bytes], nbytes: int) -> None:
+def test_text_is_read_however_it_was_saved(
+    name: str, encoding: str, pack: Callable[[bytes], bytes], nbytes: int
+) -> None:
     text = text_of("greek", nbytes, 0)
-    Path(name).write_bytes(save(text))
-    assert training_text(load(name, held_out=0, encoding="cp1253")) == joined([text])
+    Path(name).write_bytes(pack(text.replace("\n", "\r\n").encode(encoding)))
+    assert training_text(load(name, held_out=0, encoding=encoding)) == joined([text])
 
 
 def write_records(name: str, rows: list[dict[str, Any]], group_rows: int = 40) -> None:
@@ -354,10 +356,10 @@ def test_copies_and_binary_files_are_left_out_and_validation_files_are_held_out(
         ("a.txt", b"", "there is no text"),
         ("a.txt", b"short", "6 training tokens do not fill one window of 33"),
         ("a.txt", b"long enough for a window, but not for a second one", "held-out tokens do not fill"),
-        ("a.txt", "déjà vu, à côté".encode("cp1252"), "a.txt is not UTF-8"),
+        ("a.txt", "déjà vu, à côté".encode("cp1252"), "a.txt:1 is not UTF-8"),
         ("a.pdf", b"%PDF-1.4", "a.pdf is a PDF file"),
-        ("a.jsonl", b'{"colour": "red"}', 'a.jsonl has no field "text"'),
-        ("a.jsonl", b'{"text": "fine"}\n' * 900 + b'{"text": "cut', "a.jsonl:901 is not a record"),
+        ("a.jsonl", b'{"colour": "red"}', 'a.jsonl has "colour", and none is clearly a text'),
+        ("a.jsonl", b'{"text": "fine"}\n' * 900 + b'{"text": "cut', "a.jsonl:901 is not valid JSON"),
         ("a.txt.gz", gzip.compress(TEXTS[0].encode())[:-20], "a.txt.gz is damaged"),
         ("a.index", b"{}", "not an index of shards"),
     ],

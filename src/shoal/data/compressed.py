@@ -11,12 +11,12 @@ import io
 import lzma
 import zlib
 from collections.abc import Callable, Iterator
+from compression import zstd
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from shoal.errors import UserError
-from shoal.utils.installation import install_command
 
 ENDINGS = (".gz", ".bz2", ".xz", ".zst")
 """File name suffixes of compressed files."""
@@ -35,7 +35,7 @@ def opened(path: Path) -> Iterator[BinaryIO]:
     """Open a file, decompressing it if necessary.
 
     Raises:
-        UserError: it is damaged, exceeds the maximum compression ratio, or needs a library that is not installed.
+        UserError: it is damaged, or exceeds the maximum compression ratio.
     """
     with path.open("rb") as file, unpacked(file, path.name, path.stat().st_size) as stream:
         yield stream
@@ -52,10 +52,7 @@ def unpacked(file: BinaryIO, name: str, size: int) -> Iterator[BinaryIO]:
         return
     try:
         yield io.BufferedReader(_LimitedReader(unpack(file), name, size))
-    except ImportError as error:
-        hint = f"{install_command('parquet')}, or unpack it: unzstd FILE"
-        raise UserError(f"{name} needs the pyarrow library", key="data.files", hint=hint) from error
-    except (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile) as error:
+    except (EOFError, zlib.error, lzma.LZMAError, zstd.ZstdError, gzip.BadGzipFile) as error:
         raise _damaged(name) from error
     except OSError as error:
         if error.errno is not None:
@@ -70,34 +67,33 @@ class _LimitedReader(io.RawIOBase):
         self._inner = inner
         self._name = name
         self._so_far = 0
-        self._most = max(LEAST_BYTES, MOST_GROWTH * size)
+        self._size = size
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, into: memoryview) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
-        data = self._inner.read(len(into))
+        data = self._inner.read1(len(into))  # the beginning of a truncated file can still be read
         into[: len(data)] = data
         self._so_far += len(data)
-        if self._so_far > self._most:
-            problem = f"{self._name} unpacks to more than {MOST_GROWTH} times its size, implausible for text"
-            raise UserError(problem, key="data.files", hint="if the file is correct, unpack it first")
+        check_growth(self._name, self._size, self._so_far)
         return len(data)
+
+
+def check_growth(name: str, size: int, unpacked_bytes: int) -> None:
+    """Raise a `UserError` if a file of `size` bytes has exceeded the maximum compression ratio."""
+    if unpacked_bytes > max(LEAST_BYTES, MOST_GROWTH * size):
+        problem = f"{name} unpacks to more than {MOST_GROWTH} times its size, implausible for text"
+        raise UserError(problem, key="data.files", hint="if the file is correct, save its text without compression")
 
 
 def _damaged(name: str) -> UserError:
     return UserError(f"{name} is damaged or truncated", key="data.files", hint="is the file complete?")
 
 
-def _zstd(file: BinaryIO) -> Any:
-    import pyarrow
-
-    return pyarrow.CompressedInputStream(file, "zstd")
-
-
 _KINDS: dict[bytes, Callable[[BinaryIO], Any]] = {
     b"\x1f\x8b": lambda file: gzip.GzipFile(fileobj=file),
     b"BZh": bz2.BZ2File,
     b"\xfd7zXZ\0": lzma.LZMAFile,
-    b"\x28\xb5\x2f\xfd": _zstd,
+    b"\x28\xb5\x2f\xfd": zstd.ZstdFile,
 }

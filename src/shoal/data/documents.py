@@ -1,45 +1,33 @@
-"""Reads text files in any encoding as UTF-8 documents with Unix line endings.
-
-The encoding is the first that applies of: the byte-order mark, valid UTF-8, a declaration in the first lines
-(``charset=``, ``coding:``), and the job's setting. Otherwise the file is refused, because a wrong guess would silently
-corrupt the training data. Binary files, such as images, are skipped.
-"""
+"""Text files as documents in UTF-8 with Unix line endings. Binary files, such as images, are skipped."""
 
 from __future__ import annotations
 
 import codecs
 import hashlib
-import io
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import NoReturn, TextIO
+from typing import NoReturn
 
-from shoal.data import compressed
-from shoal.data.file_kinds import TOKEN_SUFFIXES, refuse_known_kind
+from shoal.data import compressed, decoding
+from shoal.data.accounting import Place
+from shoal.data.decoding import BYTES, DEFERRED, KEY, Losses, UndecodableError, checked
+from shoal.data.file_kinds import TEXT_SUFFIXES, TOKEN_SUFFIXES, refuse_known_kind
 from shoal.data.tokenizer import CHUNK, cut
 from shoal.errors import UserError
 
-BYTES = "bytes"
-"""The pseudo-encoding that reads files as raw bytes."""
-
-_KEY = "data.encoding"
-_MARKS = (  # UTF-32's begins like UTF-16's
-    (codecs.BOM_UTF32_LE, "utf-32-le"),
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
-_DECLARED = re.compile(rb"(?:charset|coding)\s*[:=]\s*[\"']?([-\w.]+)", re.IGNORECASE)
-_BROADER = {"iso8859-1": "cp1252", "ascii": "cp1252"}
-"""As in browsers: files that declare these encodings are usually cp1252, which adds quotes and dashes."""
-
+NOT_TEXT = "not text"
+_WIDE = {
+    "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),  # the first begins like UTF-16's
+    "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
+}
+"""Byte-order marks of texts that are full of zeros, like binary data."""
 _HEAD = 1 << 16
 """Bytes inspected to tell text from binary data."""
-_CONTROLS = re.compile("[\0-\7\x0e-\x19\x1c-\x1f]")
+_CONTROLS = re.compile(b"[\0-\7\x0e-\x19\x1c-\x1f]")
 _MOST_CONTROLS = 0.01
 """Maximum share of control characters in text, not counting white space and terminal escapes."""
 
@@ -49,19 +37,15 @@ class Document:
     """A text, or its UTF-8 bytes from `start` to `stop`.
 
     Args:
-        codec: the file's encoding; None for UTF-8; `BYTES` for the raw file, without decompression.
-        skip: length of the byte-order mark.
-        digest: hash of the whole text, independent of its encoding.
-        damaged: it has invalid characters, which are kept in UTF-8 and become U+FFFD in other encodings.
+        encoding: as `decoding.checked` returns it. With `BYTES`, the file is not decompressed either.
+        digest: hash of the whole text.
     """
 
     path: Path
-    codec: str | None = None
-    skip: int = 0
+    encoding: str | None = None
     start: int = 0
     stop: int
     digest: str
-    damaged: bool = False
 
     @property
     def size(self) -> int:
@@ -69,62 +53,80 @@ class Document:
 
     def read(self) -> Iterator[bytes]:
         """The text in pieces of about 1 MiB, cut after a line."""
-        return cut(_between(_read(self.path, self.codec, self.skip, "replace"), self.start, self.stop), CHUNK)
+        return cut(_between(text_of(self.path, self.encoding), self.start, self.stop), CHUNK)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Found:
-    """The documents in a list of files. `no_text`, `damaged` and `copies` are indices into that list."""
-
-    documents: Sequence[Document]
-    no_text: Sequence[int]
-    damaged: Sequence[int]
-    copies: Sequence[int] = ()
-
-
-def find(files: Sequence[Path], encoding: str | None = None) -> Found:
-    """The documents in `files`, without empty ones and duplicates.
-
-    Args:
-        encoding: used for files that are not UTF-8 and declare no encoding; `BYTES` reads all files raw.
+def find(
+    paths: Sequence[Path],
+    open_document: Callable[[Path], Document | None],
+    name_of: Callable[[Path], str],
+    losses: Losses,
+) -> tuple[list[Document], list[tuple[Place, str]]]:
+    """The documents in `paths` that are not empty, and the binary files and copies, each with the reason.
 
     Raises:
-        UserError: `encoding` is invalid, a file's encoding is unknown, or none of the files is text.
+        UserError: too much cannot be decoded, or none of the files is text.
         OSError: a file cannot be read.
     """
-    encoding = checked(encoding)
-    found: dict[str, Document] = {}
-    no_text: list[int] = []
-    damaged: list[int] = []
-    copies: list[int] = []
-    for place, path in enumerate(files):
-        document = document_in(path, encoding)
-        if document is None:
-            no_text.append(place)
-            continue
-        if document.damaged:
-            damaged.append(place)
-        if document.size and found.setdefault(document.digest, document) is not document:
-            copies.append(place)
-    if no_text and not found:
-        refuse_binary([files[place] for place in no_text])
-    return Found(documents=list(found.values()), no_text=no_text, damaged=damaged, copies=copies)
+    found = dict[str, Document]()
+    binary = list[Path]()
+    copies = list[Path]()
+    for path in paths:
+        size = path.stat().st_size
+        try:
+            document = open_document(path)
+        except UndecodableError as error:
+            losses.drop_file(name_of(path), size, error)
+        else:
+            if document is None:
+                binary.append(path)
+                continue
+            if document.size and found.setdefault(document.digest, document) is not document:
+                copies.append(path)
+        losses.nbytes += size
+    losses.check()
+    if binary and not found:
+        refuse_binary(binary)
+    groups = {NOT_TEXT: binary, "a copy of another": copies}
+    return [*found.values()], [(Place(name_of(path)), reason) for reason, group in groups.items() for path in group]
 
 
 def looks_like_text(path: Path) -> bool:
     """Whether the file begins with text, in any encoding. False if it is empty or cannot be read."""
+    with suppress(OSError, UserError):
+        head = _head(path)
+        return bool(head) and not _is_binary(head, path, None)
+    return False
+
+
+def document_in(path: Path, encoding: str | None, errors: str = "strict") -> Document | None:
+    """The document in a file, or None if it is binary. Raises `UndecodableError` if it is in another encoding."""
+    encoding = checked(encoding)
+    if encoding != BYTES:
+        head = _head(path)
+        if _is_binary(head, path, encoding):
+            return None
+        _check_beginning(head, path, encoding)
+    digest = hashlib.sha256()
+    size = 0
+    for data in text_of(path, encoding, errors):
+        digest.update(data)
+        size += len(data)
+    return Document(path=path, encoding=encoding, stop=size, digest=digest.hexdigest())
+
+
+def text_of(path: Path, encoding: str | None, errors: str = "strict") -> Iterator[bytes]:
+    """The text of a file in UTF-8, piece by piece. Raises `UndecodableError` if it is not in `encoding`."""
+    if encoding == BYTES:
+        with path.open("rb") as raw:
+            yield from iter(partial(raw.read, CHUNK), b"")
+        return
     try:
-        with compressed.opened(path) as file:
-            head = file.read(_HEAD)
-    except OSError, UserError:
-        return False
-    codec, skip = next(_candidates(head, None))
-    return len(head) > skip and not head.startswith(b"%PDF-") and _is_text(head[skip:].decode(codec, "replace"))
-
-
-def document_in(path: Path, encoding: str | None) -> Document | None:
-    """The document in a file, or None if it is binary. `encoding` is as `checked` returns it."""
-    return _document(path, BYTES) if encoding == BYTES else _text(path, encoding)
+        with decoding.opened(path, encoding, errors) as file:
+            for text in iter(partial(file.read, CHUNK), ""):
+                yield text.encode(errors=errors)
+    except UnicodeError:
+        raise decoding.invalid(path.name, _invalid_line(path, encoding), encoding) from None
 
 
 def refuse_binary(files: Sequence[Path]) -> NoReturn:
@@ -134,170 +136,52 @@ def refuse_binary(files: Sequence[Path]) -> NoReturn:
     hint = f'name text files, or write encoding = "{BYTES}" to train on raw bytes'
     if files[0].suffix.lower() in TOKEN_SUFFIXES:
         hint = f'if it holds token ids, write source = "shards" and name their tokenizer; otherwise {hint}'
-    raise UserError(f"{files[0].name}{several} not text", key=_KEY, hint=hint)
+    raise UserError(f"{files[0].name}{several} not text", key=KEY, hint=hint)
 
 
-def text_of(path: Path, codec: str | None, skip: int) -> Iterator[bytes]:
-    """The whole text of a file in pieces; `codec` and `skip` are those of its `Document`."""
-    return _read(path, codec, skip, "replace")
-
-
-def with_unix_lines(data: bytes) -> bytes:
-    return data.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if b"\r" in data else data
-
-
-def problems(files: Sequence[Path], found: Found) -> list[tuple[Path, str]]:
-    """The files with content that gave no document, each with the reason."""
-    groups = {"not text": found.no_text, "a copy of another": found.copies}
-    return [(files[place], reason) for reason, places in groups.items() for place in places]
-
-
-def opened(document: Document, newline: str | None = None) -> TextIO:
-    """The text as a file; `newline` as for the built-in ``open``."""
-    return io.TextIOWrapper(io.BufferedReader(_Pieces(document.read())), "utf-8", "replace", newline)
-
-
-class _Pieces(io.RawIOBase):
-    """Pieces of bytes as a file."""
-
-    def __init__(self, pieces: Iterator[bytes]) -> None:
-        self._pieces, self._held = pieces, memoryview(b"")
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, into: memoryview) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
-        while not self._held:
-            try:
-                self._held = memoryview(next(self._pieces))
-            except StopIteration:
-                return 0
-        given, self._held = self._held[: len(into)], self._held[len(into) :]
-        into[: len(given)] = given
-        return len(given)
-
-
-def checked(encoding: str | None) -> str | None:
-    """Validate `encoding`, and return its canonical Python name."""
-    if encoding is None or encoding == BYTES:
-        return encoding
-    try:
-        name = codecs.lookup(encoding).name
-        sample = "ü日я".encode(name, "ignore")
-    except LookupError, ValueError:
-        hint = f'write one that Python knows, such as "cp1252" or "shift_jis", or "{BYTES}"'
-        raise UserError("no such encoding", key=_KEY, value=encoding, hint=hint) from None
-    if sample and sample.isascii():
-        hint = f"convert the files: iconv -f {encoding} -t utf-8"
-        raise UserError("this encoding cannot be distinguished from UTF-8", key=_KEY, value=encoding, hint=hint)
-    return name
-
-
-def _text(path: Path, encoding: str | None) -> Document | None:
-    """The text in a file, or None if it is binary. Raises `UserError` if its encoding is unknown."""
+def _head(path: Path) -> bytes:
     with compressed.opened(path) as file:
-        head = file.read(_HEAD)
-    if head.startswith(b"%PDF-"):  # it may consist of ASCII
-        return None
-    refused: UnicodeError | None = None
-    codecs_ = list(_candidates(head, encoding))
-    for codec, skip in codecs_:
-        if not _is_text(codecs.getincrementaldecoder(codec)("replace").decode(head[skip:])):
-            continue
-        try:
-            return _document(path, codec, skip)
-        except UnicodeError as error:
-            refused = refused or error
-    if refused is None:
-        return None
-    if _is_damaged(path, *codecs_[0]):
-        return _document(path, *codecs_[0], damaged=True)
-    raise _unknown(path, encoding, refused)
+        return file.read(_HEAD)
 
 
-def _candidates(head: bytes, encoding: str | None) -> Iterator[tuple[str, int]]:
-    """Candidate (encoding, length of the byte-order mark) pairs, most reliable first."""
-    for mark, codec in _MARKS:
-        if head.startswith(mark):
-            yield codec, len(mark)
-            return
-    yield "utf-8", 0
-    if said := _DECLARED.search(head[:1024]):
-        try:
-            name = codecs.lookup(said[1].decode()).name
-            yield _BROADER.get(name, name), 0
-        except LookupError:
-            pass
-    if encoding is not None:
-        yield encoding, 0
+def _wide_encoding(head: bytes) -> str | None:
+    return next((name for name, marks in _WIDE.items() if head.startswith(marks)), None)
 
 
-def _is_text(head: str) -> bool:
-    return len(_CONTROLS.findall(head)) <= _MOST_CONTROLS * len(head)
+def _has_controls(head: bytes, encoding: str | None) -> bool:
+    """Whether `head` has too many control characters for a text. In UTF-16 and UTF-32, its bytes do not tell."""
+    is_wide = _wide_encoding(head) is not None or (encoding or "").endswith(("-le", "-be"))
+    return not is_wide and len(_CONTROLS.findall(head)) > _MOST_CONTROLS * len(head)
 
 
-def _is_damaged(path: Path, codec: str, skip: int) -> bool:
-    """Whether the file is valid in `codec` except for a few characters, as after truncation.
-
-    For UTF-8, only non-ASCII characters count as evidence.
-    """
-    lost = sure = 0
-    for data in _read(path, codec, skip, "replace"):
-        text = data.decode()
-        lost += text.count("\ufffd")
-        sure += len(text) - (len(text.encode("ascii", "ignore")) if codec == "utf-8" else 0)
-    return lost * (10 if codec == "utf-8" else 100) < sure
+def _is_binary(head: bytes, path: Path, encoding: str | None) -> bool:
+    if compressed.plain_name(path).suffix.lower() in TEXT_SUFFIXES:
+        return False
+    return head.startswith(b"%PDF-") or _has_controls(head, encoding)  # a PDF file may consist of ASCII
 
 
-def _unknown(path: Path, encoding: str | None, error: UnicodeError) -> UserError:
-    """The error for an unknown encoding. It quotes the words around the first invalid byte."""
-    words = ""
-    if isinstance(error, UnicodeDecodeError):
-        around = error.object[max(0, error.start - 30) : error.start + 30].decode("cp1252", "replace")
-        words = " ".join(around.split()[1:-1] or around.split())
-    neither = "not UTF-8" if encoding is None else f"neither UTF-8 nor {encoding}"
-    hint = "save it as UTF-8, or specify its encoding"
-    if encoding is None and words and "\ufffd" not in words:
-        hint = f'write encoding = "cp1252" if this looks correct: "{words}"; otherwise specify its encoding'
-    return UserError(f"{path.name} is {neither} and declares no encoding", key=_KEY, hint=hint)
+def _check_beginning(head: bytes, path: Path, encoding: str | None) -> None:
+    """Refuse a file that `encoding` might decode without an error, but into another text."""
+    if (wide := _wide_encoding(head)) and wide != encoding:
+        hint = f"save it as UTF-8, or if all files are like it, write --set {KEY}={wide}"
+        raise UndecodableError(path.name, 1, f"{wide.upper()}, not {encoding or 'UTF-8'}", hint)
+    if _has_controls(head, encoding):
+        raise decoding.invalid(path.name, 1, encoding)
+    if encoding is None or head.isascii() or encoding.startswith(tuple(_WIDE)):
+        return
+    with suppress(UnicodeDecodeError):
+        if not (text := codecs.getincrementaldecoder("utf-8")().decode(head)).isascii():
+            number = next(number for number, line in enumerate(text.split("\n"), 1) if not line.isascii())
+            raise UndecodableError(path.name, number, f"UTF-8, not {encoding}", "save all files in one encoding")
 
 
-def _document(path: Path, codec: str, skip: int = 0, *, damaged: bool = False) -> Document:
-    """A whole file as a document. Raises `UnicodeError` if it is invalid in `codec`, unless `damaged` is set."""
-    digest, size, kept = hashlib.sha256(), 0, None if codec == "utf-8" else codec
-    for data in _read(path, kept if damaged else codec, skip, "replace" if damaged else "strict"):
-        digest.update(data)
-        size += len(data)
-    return Document(path=path, codec=kept, skip=skip, stop=size, digest=digest.hexdigest(), damaged=damaged)
-
-
-def _read(path: Path, codec: str | None, skip: int, errors: str = "strict") -> Iterator[bytes]:
-    """The text of a file in UTF-8, piece by piece."""
-    with path.open("rb") if codec == BYTES else compressed.opened(path) as file:
-        file.read(skip)
-        pieces = iter(partial(file.read, CHUNK), b"")
-        if codec == BYTES:
-            yield from pieces
-            return
-        yield from _in_lines(pieces if codec is None else _decoded(pieces, codec, errors))
-
-
-def _decoded(pieces: Iterable[bytes], codec: str, errors: str) -> Iterator[bytes]:
-    decoder = codecs.getincrementaldecoder(codec)(errors)
-    for data in pieces:
-        yield decoder.decode(data).encode()
-    yield decoder.decode(b"", final=True).encode()
-
-
-def _in_lines(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Convert line endings to LF."""
-    held = b""
-    for data in pieces:
-        data = held + data
-        held = data[-1:] if data.endswith(b"\r") else b""
-        data = data[: len(data) - len(held)]
-        yield with_unix_lines(data)
-    yield held.replace(b"\r", b"\n")
+def _invalid_line(path: Path, encoding: str | None) -> int:
+    """The first line that is not in `encoding`. In UTF-16 and UTF-32, it may be somewhat later."""
+    number = 1
+    with suppress(UnicodeError), decoding.opened(path, encoding, DEFERRED) as file:
+        for line in iter(partial(file.readline, CHUNK), ""):
+            number += line.encode().endswith(b"\n")
+    return number
 
 
 def _between(pieces: Iterable[bytes], start: int, stop: int) -> Iterator[bytes]:

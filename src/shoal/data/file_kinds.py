@@ -9,6 +9,8 @@ from shoal.errors import UserError
 
 TOKEN_SUFFIXES = (".bin", ".npy")
 """Those of files that may be arrays of token ids."""
+TEXT_SUFFIXES = (".txt", ".md", ".jsonl", ".ndjson", ".json", ".csv", ".tsv")
+"""Those of files that are meant to be text, whatever their bytes."""
 _AS_TEXT = "save its text as a .txt file"
 _AS_TABLE = "save it as .xlsx or CSV"
 _KINDS = {

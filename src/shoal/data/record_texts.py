@@ -1,21 +1,26 @@
-"""A record as one document of a corpus: its text, its conversation as text, or its ready token ids."""
+"""A record as one document of a corpus: its text, its conversation as text, or its ready token ids.
+
+Fields and marks are found as for a whole corpus, by `shoal.data.records.forms`. Shards have no loss mask, so text that
+is marked as not to be learned is left out, and ready ids with such a mask are refused.
+"""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
 from shoal.data.accounting import is_empty
-from shoal.data.content import plain
+from shoal.data.content import MARKS, plain
+from shoal.data.decoding import UndecodableError
 from shoal.data.formats.values import size_of
-from shoal.data.records.forms import Forms, check_given
-from shoal.data.records.names import ANSWERS, CONTEXTS, CONVERSATIONS, PROMPTS, SYSTEMS, TEXTS
-from shoal.data.turns import is_messages, parsed, read_turns, unpacked
+from shoal.data.records.forms import Forms, check_given, fitting, known_forms, marked, unclear, without_rejected
+from shoal.data.records.names import ANSWERS, CHOSEN, CONTEXTS, CONVERSATIONS, PROMPTS, SYSTEMS, TEXTS
+from shoal.data.turns import Turn, is_messages, parsed, read_turns, unpacked
 from shoal.errors import UserError
 
 Records = Sequence[Mapping[str, Any]]
@@ -24,6 +29,9 @@ IDS = ("input_ids", "token_ids", "tokens", "ids")
 """Names of a field with ready ids, in order of preference."""
 MASK = "attention_mask"
 """The field that tells ready ids from their padding."""
+LABELS = "labels"
+LOSS_MASKS = ("loss_mask", "completion_mask", "assistant_masks")
+"""The fields beside ready ids that say which of them are learned."""
 SHORTEST_PROSE = 40
 MAIN_SHARE = 0.7
 """A field with an unknown name is the text if it has so many characters on average, and this share of all of them."""
@@ -31,8 +39,25 @@ _KNOWN = (*TEXTS, *CONVERSATIONS, *PROMPTS, *ANSWERS)
 _SEPARATOR = "\n\n"
 
 
+class Dropped(bytes):
+    """The empty document of a record that is not learned, with the `reason`, and the `error` if it is undecodable."""
+
+    reason: str
+    error: UndecodableError | None
+
+    @classmethod
+    def of(cls, reason: str, error: UndecodableError | None = None) -> Self:
+        made = cls()
+        made.reason = reason
+        made.error = error
+        return made
+
+
+NO_TEXT = Dropped.of("no text")
+
+
 def text_fields(records: Records, name: str, given: Sequence[str] | None = None) -> list[str]:
-    """The fields whose values make a document, in order.
+    """The fields whose values usually make a document, in order.
 
     Args:
         records: the first ones of the file or dataset `name`.
@@ -43,6 +68,9 @@ def text_fields(records: Records, name: str, given: Sequence[str] | None = None)
     """
     there = list(dict.fromkeys(key for record in records for key in record))
     check_given(given, there, name)
+    if given and len(given) == 1 and all(isinstance(record.get(given[0]), int | float) for record in records):
+        problem = f"{name}: a record has a number where a text is expected"
+        raise UserError(problem, key="data.fields", hint="name the fields with the text")
     if found := given or id_fields(records) or _known_fields(records, there, name) or _main_field(records, there):
         return [*found]
     listed = ", ".join(json.dumps(key, ensure_ascii=False)[:40] for key in there[:20]) or "no fields"
@@ -70,13 +98,18 @@ def _known_fields(records: Records, there: Sequence[str], name: str) -> list[str
         forms = Forms(records, name)
         for form in max(map(forms.fitting, records), key=len, default=[])[:1]:
             if len(form) > 1:
-                systems = [key for key in there if plain(key) in SYSTEMS]
-                contexts = [key for key in there if plain(key) in CONTEXTS and key not in form]
-                return [*systems, *form[:-1], *contexts, form[-1]]
+                return _with_context(form, there)
             values = (record.get(key) for key in form for record in records)
             if any(plain(key) in _KNOWN for key in form) or any(is_messages(unpacked(value)) for value in values):
                 return [*form]
     return []
+
+
+def _with_context(form: Sequence[str], there: Collection[str]) -> list[str]:
+    """A prompt and its answer, with the system prompt before them and the context between them."""
+    systems = [key for key in there if plain(key) in SYSTEMS]
+    contexts = [key for key in there if plain(key) in CONTEXTS and key not in form]
+    return [*systems, *form[:-1], *contexts, form[-1]]
 
 
 def _main_field(records: Records, there: Sequence[str]) -> list[str]:
@@ -86,41 +119,94 @@ def _main_field(records: Records, there: Sequence[str]) -> list[str]:
     return [key for key, size in sizes.items() if size >= least]
 
 
-def document_of(record: Mapping[str, Any], fields: Sequence[str], name: str) -> bytes | NDArray[Any]:
-    """The ready ids of `record`, or else the texts of its `fields` in UTF-8, with an empty line between two.
+def have_known_names(records: Records) -> bool:
+    """Whether these records need no ``data.fields``: their names tell which fields to read, and leave no choice."""
+    return max((len(fitting(record, known_forms(tuple(record)))) for record in records), default=0) == 1
+
+
+def is_needed(column: str, fields: Sequence[str], *, exact: bool) -> bool:
+    """Whether `document_of` may look at a column."""
+    name = plain(column)
+    is_known = not exact and name in (*_KNOWN, *SYSTEMS, *CONTEXTS, CHOSEN)
+    return is_known or column in fields or name in (*MARKS, MASK, LABELS, *LOSS_MASKS)
+
+
+def document_of(
+    record: Mapping[str, Any] | UndecodableError, fields: Sequence[str], name: str, *, exact: bool
+) -> bytes | NDArray[Any]:
+    """The ready ids of `record`, or else its texts in UTF-8 with an empty line between two; or `Dropped`.
+
+    Args:
+        fields: as `text_fields` gives them for the file `name`.
+        exact: they are the job's ``data.fields``. Otherwise they apply only to a record without known names.
 
     Raises:
-        UserError: a field of this record in the file `name` holds something else.
+        UserError: a field holds something else, it is not clear which to read, or only some ids are to be learned.
     """
-    first = record.get(fields[0])
-    if len(fields) == 1 and isinstance(first, str) and not first.startswith("["):  # the usual case, made fast
-        return b"" if first.isspace() else first.encode(errors="replace")
+    if isinstance(record, UndecodableError):
+        return Dropped.of(record.reason, record)
+    fields = _fields_of(record, fields, name, exact=exact)
+    first = record.get(fields[0]) if fields else None
+    if len(fields) <= 1 and is_empty(first):
+        return NO_TEXT
     try:
-        if len(fields) == 1 and isinstance(first, int | float) and not is_empty(first):
-            raise ValueError("has a number where a text is expected")
+        if reason := marked(record, fields, set(), conversation=len(fields) > 1 or is_messages(unpacked(first))):
+            return Dropped.of(reason)
+        if len(fields) == 1 and isinstance(first, str) and not first.startswith("["):  # the usual case, made fast
+            return first.encode()
         if (ids := _as_ids(record, fields[0])) is not None:
-            return _without_padding(ids, record.get(MASK) if MASK in fields else None)
+            return _learned_ids(ids, record, name)
         texts = [text for field in fields for text in _texts(record.get(field), field) if not is_empty(text)]
+        return _SEPARATOR.join(texts).encode() or NO_TEXT
     except ValueError as error:
         raise UserError(f"{name}: a record {error}", key="data.fields", hint="name the fields with the text") from error
-    return _SEPARATOR.join(texts).encode(errors="replace")
+
+
+def _fields_of(record: Mapping[str, Any], usual: Sequence[str], name: str, *, exact: bool) -> Sequence[str]:
+    if exact:
+        return without_rejected(usual) if len(usual) > 1 else usual
+    if not (tiers := known_forms(tuple(record))):
+        return usual
+    forms = tiers[0] if len(tiers) == len(tiers[0]) == len(tiers[0][0]) == 1 else fitting(record, tiers)
+    if len(forms) > 1:
+        raise unclear(list(record), name)
+    return _with_context(forms[0], record) if forms and len(forms[0]) > 1 else next(iter(forms), ())
+
+
+def _cell(value: Any) -> Any:
+    """A CSV file holds a list as its text."""
+    with suppress(ValueError):
+        return parsed(value)
+    return value
 
 
 def _as_ids(record: Mapping[str, Any], field: str) -> list[Any] | None:
-    value = record.get(field)
-    if field in IDS and isinstance(value, str):  # a cell of a CSV file
-        with suppress(ValueError):
-            value = parsed(value)
+    value = _cell(record.get(field)) if field in IDS else record.get(field)
     return value if isinstance(value, list) and value and type(value[0]) is int else None
 
 
-def _without_padding(values: list[Any], mask: Any) -> NDArray[Any]:
-    with suppress(ValueError):
-        ids = np.array(values)
-        kept = np.ones(len(ids), bool) if is_empty(mask) else np.array(parsed(mask), bool)
-        if ids.dtype.kind == "i" and ids.shape == kept.shape:
-            return ids[kept].astype(np.int64)
-    raise ValueError("has ids that are not whole numbers, or a mask of another length")
+def _learned_ids(values: list[Any], record: Mapping[str, Any], name: str) -> NDArray[Any]:
+    """The ids without their padding. Raises a `UserError` unless all are to be learned, as the next of each other."""
+    ids = np.array(values)
+    kept = np.ones(len(ids), bool) if is_empty(record.get(MASK)) else np.array(parsed(record[MASK]), bool)
+    if ids.dtype.kind != "i" or ids.shape != kept.shape:
+        raise ValueError("has ids that are not whole numbers, or a mask of another length")
+    for field, value in record.items():
+        is_labels = plain(field) == LABELS
+        if not (is_labels or plain(field) in LOSS_MASKS) or not isinstance(marks := _cell(value), list):
+            continue
+        if np.shape(marks) != ids.shape or not _learns_all(ids[kept], np.array(marks)[kept], is_labels=is_labels):
+            problem = f'{name}: a record excludes ids from the loss by "{field}", but ready tokens are all learned'
+            hint = "give `shoal finetune` the prompts and answers as text, or remove that field to learn all"
+            raise UserError(problem, key="data.files", hint=hint)
+    return ids[kept].astype(np.int64)
+
+
+def _learns_all(ids: NDArray[Any], marks: NDArray[Any], *, is_labels: bool) -> bool:
+    """The first id is never a target. Labels may be shifted already."""
+    if is_labels:
+        return np.array_equal(marks[1:], ids[1:]) or np.array_equal(marks[:-1], ids[1:])
+    return bool(marks[1:].all())
 
 
 def _texts(value: Any, field: str) -> list[str]:
@@ -128,8 +214,16 @@ def _texts(value: Any, field: str) -> list[str]:
         return []
     if is_messages(messages := unpacked(value)):
         turns = read_turns(messages, text_only=True)
-        return [text for turn in turns for text in (turn.get("reasoning_content", ""), turn["content"])]
+        return [text for turn in turns if turn.get("learned", True) for text in _learned_texts(turn)]
     items = value if isinstance(value, list) else [value]
     if not all(isinstance(item, str | int | float) for item in items):
         raise ValueError(f"has neither a text nor messages in {json.dumps(field, ensure_ascii=False)}")
     return [str(item) for item in items]
+
+
+def _learned_texts(turn: Turn) -> tuple[str, str]:
+    """Its reasoning, and its content without the parts that are marked as context."""
+    content = turn["content"]
+    for start, stop in reversed(turn.get("context", ())):
+        content = content[:start] + content[stop:]
+    return turn.get("reasoning_content", ""), content

@@ -15,20 +15,20 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from shoal.data import documents, tokens
+from shoal.data import decoding, documents, tokens
 from shoal.data.accounting import Accounting, Place
 from shoal.data.baselines import LIMIT, entropies
 from shoal.data.corpus import Corpus, Dataset, Example
 from shoal.data.documents import Document
 from shoal.data.packing import IGNORE, Origins, Packed, Packing
 from shoal.data.splits import Splits, find_files
-from shoal.data.tokenizer import Tokenizer, decoded_parts
+from shoal.data.tokenizer import Tokenizer, character_start, decoded_parts
 from shoal.errors import UserError
 from shoal.utils import progress
 
 __all__ = ["TextCorpus", "Windows", "cached", "checked", "find_files", "load_text", "load_tokens"]
 
-FORMAT = 5
+FORMAT = 6
 """Cache version. Increase it when the same files would give different tokens or a different held-out split."""
 _MALFORMED = (LookupError, TypeError, ValueError, AttributeError, zlib.error)
 
@@ -166,7 +166,7 @@ def load_text(
 
     Args:
         held_out: share of the text in [0, 1); 0 holds out nothing.
-        encoding: the fallback encoding; see `shoal.data.documents`.
+        encoding: that of the files; see `shoal.data.decoding`.
 
     Raises:
         UserError: there is too little text for one window, or a file cannot be read.
@@ -198,12 +198,11 @@ def load_text(
 
 def documents_in(paths: Sequence[Path], splits: Splits, encoding: str | None, accounting: Accounting) -> list[Document]:
     """The documents in `paths`; files without one are counted as dropped."""
-    found = documents.find(paths, encoding)
-    for path, reason in documents.problems(paths, found):
-        accounting.drop(Place(splits.name(path)), reason)
-    for place in found.damaged:
-        accounting.note(Place(splits.name(paths[place])), "UTF-8 with damaged characters")
-    return list(found.documents)
+    open_document = partial(documents.document_in, encoding=encoding)
+    found, others = documents.find(paths, open_document, splits.name, decoding.Losses(accounting))
+    for place, reason in others:
+        accounting.drop(place, reason)
+    return found
 
 
 def cache_path(splits: Splits, parts: Sequence[object]) -> Path:
@@ -272,7 +271,10 @@ def _hold_out(whole: Sequence[Document], share: float) -> tuple[list[Document], 
 def _line_start(document: Document, at: int) -> int:
     """The start of the line that byte `at` is in; near `at` where lines are long."""
     before = b"".join(replace(document, start=max(0, at - 4096), stop=at).read())
-    return at - len(before) + (before.rfind(b"\n") + 1) if b"\n" in before else at
+    if b"\n" in before:
+        return at - len(before) + before.rfind(b"\n") + 1
+    around = b"".join(replace(document, start=max(0, at - 3), stop=at + 1).read())
+    return at - min(3, at) + character_start(around, min(3, at))
 
 
 def checked(corpus: TextCorpus, held_out: float, *, validation: bool = False) -> TextCorpus:

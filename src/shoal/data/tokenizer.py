@@ -440,14 +440,20 @@ def _letter(byte: int) -> str:
     return chr(byte) if byte in plain else chr(0x100 + sum(other not in plain for other in range(byte)))
 
 
+def character_start(text: bytes, at: int) -> int:
+    """The start of the UTF-8 character that byte `at` belongs to."""
+    starts = (place for place in range(at, max(-1, at - 4), -1) if place >= len(text) or text[place] & 0xC0 != 0x80)
+    return next(starts, at)
+
+
 def cut(pieces: Iterable[bytes], size: int) -> Iterator[bytes]:
-    """Re-chunk the bytes into pieces of at most `size`, split at line ends where possible."""
+    """Re-chunk the bytes into pieces of at most `size`, split at line ends or else between characters."""
     held = b""
     for piece in pieces:
         held += piece
         start = 0
         while len(held) - start > size:
-            stop = held.rfind(b"\n", start, start + size) + 1 or start + size
+            stop = held.rfind(b"\n", start, start + size) + 1 or max(start + 1, character_start(held, start + size))
             yield held[start:stop]
             start = stop
         held = held[start:]

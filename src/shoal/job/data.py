@@ -81,8 +81,8 @@ class Data(Table):
         default=None,
         min_length=1,
         examples=["cp1252"],
-        description="Python's name for the encoding of files that are not UTF-8 and do not declare their encoding"
-        ' ("cp1252" for Windows in Western Europe). "bytes" reads every file undecoded, whether text or not.',
+        description="Python's name for the encoding of all files, if it is not UTF-8"
+        ' ("cp1252" for Windows in Western Europe, "utf-16"). "bytes" reads every file undecoded, whether text or not.',
     )
     tokenizer: str = Field(
         default="bytes",

@@ -25,9 +25,12 @@ from shoal.core.raw_text import learns_raw_text
 from shoal.core.tasks import load_task
 from shoal.data import formats, shards
 from shoal.data.accounting import Accounting
+from shoal.data.content import plain
 from shoal.data.packing import IGNORE
+from shoal.data.records.names import TEXTS
 from shoal.data.shards.readers import Piece, pieces_of
 from shoal.data.shards.surveying import readable
+from shoal.data.tasks.fields import first_records_in
 from shoal.data.text_bytes import bits, target_bytes
 from shoal.data.tokenizer import Tokenizer
 from shoal.errors import UserError
@@ -131,19 +134,14 @@ def text_in(
 
 
 def _survey(files: Sequence[Path], job: Job) -> shards.Survey:
-    """Records are read from the run's own text field, if they have it."""
+    """Records are read if they have a text, or the run's own text field."""
     read = partial(shards.survey, [str(file) for file in files], Path.cwd(), encoding=job.data.encoding, held_out=0.0)
     try:
-        try:
-            return read()
-        except UserError as error:
-            if error.key != "data.fields" or len(job.data.fields or ()) != 1:
-                raise
-            return read(fields=job.data.fields)
+        return read(fields=_text_field(files, job))
     except UserError as error:
         hints = {
             "data.fields": 'name text files, or records with the field "text"',
-            "data.encoding": "name text files in UTF-8",
+            "data.encoding": f"name text files in {job.data.encoding or 'UTF-8'}",
         }
         if error.key is None or not error.key.startswith("data."):
             raise
@@ -151,6 +149,17 @@ def _survey(files: Sequence[Path], job: Job) -> shards.Survey:
         raise UserError(
             error.problem, key=DATA, value=error.value if error.key == "data.files" else None, hint=hint
         ) from error
+
+
+def _text_field(files: Sequence[Path], job: Job) -> Sequence[str] | None:
+    """None if no ``data.fields`` are needed. Raises a `UserError` if the files have other records than texts."""
+    records = first_records_in(files[:1], job.data.encoding) if all(map(formats.reader, files)) else []
+    names = {name for record in records for name in record}
+    if not names or any(plain(name) in TEXTS for name in names):
+        return None
+    if job.data.fields is None or len(job.data.fields) > 1 or job.data.fields[0] not in names:
+        raise UserError(f'{files[0].name} has no field "{TEXTS[0]}"', key="data.fields")
+    return job.data.fields
 
 
 def _accounting_rows(survey: shards.Survey) -> list[tuple[str, str]]:

@@ -1,7 +1,8 @@
 """Readers of record files, selected by file extension.
 
 A reader takes a document and the fields to read (None for all) and streams the records, so files may be of any size.
-Invalid input raises a `UserError` that names the file and line.
+It gives an `UndecodableError` in place of a record that is not text in the file's encoding. Other invalid input raises
+a `UserError` that names the file and line.
 """
 
 from __future__ import annotations
@@ -10,12 +11,15 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any
 
+from shoal.data import documents
 from shoal.data.compressed import plain_name
+from shoal.data.decoding import BYTES, DEFERRED, UndecodableError
 from shoal.data.documents import Document
 from shoal.data.formats import columnar, json_values, separated, workbook
 
 Record = dict[str, Any]
-Reader = Callable[[Document, Collection[str] | None], Iterator[Record]]
+Entry = Record | UndecodableError
+Reader = Callable[[Document, Collection[str] | None], Iterator[Entry]]
 
 TEXTUAL: dict[str, Reader] = {
     ".jsonl": json_values.read,
@@ -24,7 +28,7 @@ TEXTUAL: dict[str, Reader] = {
     ".csv": separated.read,
     ".tsv": separated.read,
 }
-"""Readers of text formats, in any encoding."""
+"""Readers of text formats."""
 BINARY: dict[str, Reader] = {
     ".parquet": columnar.read_parquet,
     ".arrow": columnar.read_arrow,
@@ -37,10 +41,24 @@ def reader(path: Path) -> Reader | None:
     return TEXTUAL.get(plain_name(path).suffix.lower()) or BINARY.get(path.suffix.lower())
 
 
+def document_in(path: Path, encoding: str | None, *, hashed: bool = True) -> Document:
+    """The document that a reader takes. A binary one is only read here if it is to be `hashed`.
+
+    Raises:
+        UndecodableError: the whole file is in another encoding.
+    """
+    if path.suffix.lower() not in BINARY:
+        document = documents.document_in(path, None if encoding == BYTES else encoding, DEFERRED)
+    else:
+        document = documents.document_in(path, BYTES) if hashed else Document(path=path, stop=0, digest="")
+    assert document is not None, f"{path} has the name of a text"
+    return document
+
+
 def is_metadata(path: Path) -> bool:
     """Whether `path` is a metadata or cache file of the `datasets` library, or the lock file of an open workbook."""
     names = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")
     return path.name in names or path.name.startswith(("cache-", "~$"))
 
 
-__all__ = ["BINARY", "TEXTUAL", "Reader", "Record", "is_metadata", "reader"]
+__all__ = ["BINARY", "TEXTUAL", "Entry", "Reader", "Record", "document_in", "is_metadata", "reader"]

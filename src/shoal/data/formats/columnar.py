@@ -8,6 +8,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from shoal.data import compressed
+from shoal.data.decoding import UndecodableError
 from shoal.data.documents import Document
 from shoal.data.formats import json_values
 from shoal.data.formats.column_types import features_of, record_decoder
@@ -19,14 +21,15 @@ ROWS = 256
 BATCH_BYTES = 1 << 26
 """A batch has at most so many records, and at most so many bytes unless it is a single record."""
 _BUFFER_BYTES = 1 << 20
+Entries = Iterator[dict[str, Any] | UndecodableError]
 
 
-def read_parquet(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any]]:
-    return _records(document, _parquet_batches(document, fields))
+def read_parquet(document: Document, fields: Collection[str] | None = None) -> Entries:
+    return entries_of(_parquet_batches(document, fields), document.path.name)
 
 
-def read_arrow(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any]]:
-    return _records(document, _arrow_batches(document, fields))
+def read_arrow(document: Document, fields: Collection[str] | None = None) -> Entries:
+    return entries_of(_arrow_batches(document, fields), document.path.name)
 
 
 def read_as_stored(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any]]:
@@ -37,28 +40,51 @@ def read_as_stored(document: Document, fields: Collection[str] | None = None) ->
             yield from batch.to_pylist()
 
 
-def _records(document: Document, batches: Iterator[tuple[Any, Any]]) -> Iterator[dict[str, Any]]:
+def entries_of(batches: Iterable[tuple[Any, Any]], name: str, number: int = 1) -> Entries:
+    """The records in batches of the file `name`, each given with its schema. The first has this `number` there."""
     decode = None
-    number = 0
-    with explained(document.path.name):
+    with explained(name):
         for schema, batch in batches:
             decode = decode or record_decoder(schema)
             may_be_long = batch.get_total_buffer_size() > json_values.MOST
-            for row in batch.to_pylist():
+            for row in _rows(batch):
+                if row is None:
+                    yield UndecodableError(name, number, "not UTF-8", "write the table again, with its texts in UTF-8")
+                else:
+                    record = decode(row)
+                    if may_be_long and size_of(record) > json_values.MOST:
+                        raise json_values.too_long(name, number)
+                    yield record
                 number += 1
-                record = decode(row)
-                if may_be_long and size_of(record) > json_values.MOST:
-                    raise json_values.too_long(document.path.name, number)
-                yield record
+
+
+def _rows(batch: Any) -> list[dict[str, Any] | None]:
+    """None stands for a row that has a text with invalid bytes."""
+    try:
+        return batch.to_pylist()
+    except UnicodeDecodeError:
+        return [None] if len(batch) == 1 else [row for at in range(len(batch)) for row in _rows(batch.slice(at, 1))]
+
+
+@contextmanager
+def parquet_file(path: Path) -> Iterator[Any]:
+    """A ``ParquetFile`` that is streamed, and whose errors are `explained`."""
+    with explained(path.name):
+        from pyarrow import parquet
+
+        with parquet.ParquetFile(path, buffer_size=_BUFFER_BYTES, pre_buffer=False) as file:
+            yield file
 
 
 def _parquet_batches(document: Document, fields: Collection[str] | None) -> Iterator[tuple[Any, Any]]:
     """The file's schema with each batch."""
-    from pyarrow import parquet
-
-    with parquet.ParquetFile(document.path, buffer_size=_BUFFER_BYTES, pre_buffer=False) as file:
+    size = document.path.stat().st_size
+    unpacked_bytes = 0
+    with parquet_file(document.path) as file:
         schema = file.schema_arrow
         for batch in batches_of(file, range(file.num_row_groups), fields):
+            unpacked_bytes += batch.nbytes
+            compressed.check_growth(document.path.name, size, unpacked_bytes)
             yield schema, batch
 
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain, islice
-from typing import Any, TextIO
+from typing import Any, NamedTuple, TextIO
 
-from shoal.data.documents import Document, opened
+from shoal.data import decoding
+from shoal.data.decoding import UndecodableError, fault_in, line_of
+from shoal.data.documents import Document
 from shoal.errors import UserError
 
 CHUNK = 1 << 20
@@ -21,22 +23,49 @@ MOST_DEPTH = 100
 _LONGEST_WORD = 16
 """An error this near the end of what was read may be a number, a keyword or an escape that continues."""
 _WRAPPERS, _ABOUT = ("data", "records", "examples", "items", "rows"), ("version", "schema", "metadata", "meta")
-_BETWEEN = re.compile(r"[\s,]*")
+_BETWEEN = re.compile(r"[\s,\ufeff]*")
+"""Files that were concatenated keep their byte-order marks."""
+_SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
+_DECODER = json.JSONDecoder(strict=False)
 _KEY = re.compile(r'[\s,]*"(\w+)"\s*:\s*')
 
 
-def read(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any]]:
-    with opened(document) as file:
-        for line, value in _unwrapped(_values(file, document.path.name, is_large=document.size > MOST)):
-            if isinstance(value, str):
-                yield {"text": value}
-            elif isinstance(value, dict):
-                yield value
-            elif isinstance(value, list) and value and all(map(_has_role, value)):
-                yield {"messages": value}
-            else:
-                hint = 'write each record as {"text": "…"}, on a line of its own'
-                raise UserError(f"{document.path.name}:{line} is not a record", key="data.files", hint=hint)
+class _Value(NamedTuple):
+    """A JSON value with its first line. If it `is_suspect`, it may have invalid bytes or halves of characters."""
+
+    line: int
+    value: Any
+    is_suspect: bool = False
+
+
+def read(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any] | UndecodableError]:
+    name = document.path.name
+    with decoding.opened(document.path, document.encoding, decoding.DEFERRED) as file:
+        head = file.read(CHUNK)
+        wrapped = _wrapped_records(head) if document.size > MOST else 0
+        start = head.index("[") + 1 if _is_one_array(head) else wrapped
+        values = _values(file, name, document.encoding, head, start, is_wrapped=wrapped > 0)
+        yield from _entries(_unwrapped(values), name, document.encoding)
+
+
+def in_lines(file: TextIO, name: str, line: int = 1) -> Iterator[dict[str, Any] | UndecodableError]:
+    """As `read`, for a range of JSON Lines in UTF-8 that begins at `line` of the file `name`."""
+    return _entries(_values(file, name, None, file.read(CHUNK), line=line), name, None)
+
+
+def _entries(values: Iterable[_Value], name: str, encoding: str | None) -> Iterator[dict[str, Any] | UndecodableError]:
+    for line, value, is_suspect in values:
+        if is_suspect and (error := fault_in(json.dumps(value, ensure_ascii=False), name, line, encoding)):
+            yield error
+        elif isinstance(value, dict):
+            yield value
+        elif isinstance(value, str):
+            yield {"text": value}
+        elif isinstance(value, list) and value and all(map(_has_role, value)):
+            yield {"messages": value}
+        else:
+            hint = 'write each record as {"text": "…"}, on a line of its own'
+            raise UserError(f"{line_of(name, line)} is not a record", key="data.files", hint=hint)
 
 
 def _has_role(value: Any) -> bool:
@@ -50,20 +79,20 @@ def _is_one_array(head: str) -> bool:
     return first_line.startswith("[") and not has_several
 
 
-def _unwrapped(values: Iterator[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
+def _unwrapped(values: Iterator[_Value]) -> Iterator[_Value]:
     """`values`, or the records inside a file that is one table like ``{"version": 1, "data": [{…}, …]}``."""
     first = list(islice(values, 2))
-    line, table = first[0] if len(first) == 1 else (0, None)
+    table = first[0].value if len(first) == 1 else None
     names = [name for name in table if name not in _ABOUT] if isinstance(table, dict) else []
     inner = table[names[0]] if table and len(names) == 1 and names[0] in _WRAPPERS else None
     if isinstance(inner, list) and inner and isinstance(inner[0], dict) and not _has_role(inner[0]):
-        return ((line, record) for record in inner)
+        return (first[0]._replace(value=record) for record in inner)
     return chain(first, values)
 
 
 def _wrapped_records(head: str) -> int:
     """Where the records begin in a table for `_unwrapped` that does not end within `head`; 0 if it is no such table."""
-    decode = json.JSONDecoder(strict=False).raw_decode
+    decode = _DECODER.raw_decode
     at = _between(head, 0)
     with suppress(ValueError, RecursionError):
         decode(head, at)
@@ -87,23 +116,25 @@ def _check_end_of_wrapper(rest: str, name: str, line: int) -> None:
     raise UserError(problem, key="data.files", hint="write each record on a line of its own, as JSON Lines")
 
 
-def _values(file: TextIO, name: str, *, is_large: bool) -> Iterator[tuple[int, Any]]:
-    """(first line, value) for each top-level value, or for each element of a top-level array.
+def _values(
+    file: TextIO, name: str, encoding: str | None, text: str, at: int = 0, *, line: int = 1, is_wrapped: bool = False
+) -> Iterator[_Value]:
+    """Each top-level value, or each element of an array. A line that invalid bytes have broken is given as its text.
 
     Args:
-        is_large: a table around all records would be too long to read at once, so it is treated like an array.
+        text: what has been read of `file`.
+        at: where the array's elements begin in it; 0 if there is no array.
+        is_wrapped: the array is inside a table, which is too long to be read at once.
     """
-    decode = json.JSONDecoder(strict=False).raw_decode
-    text, at, line, size = file.read(CHUNK), 0, 1, CHUNK
-    wrapped = _wrapped_records(text) if is_large else 0
-    at = text.index("[") + 1 if _is_one_array(text) else wrapped
+    decode = _DECODER.raw_decode
+    size = CHUNK
     depth = int(at > 0)
     line += text.count("\n", 0, at)
     while True:
         start = _between(text, at)
         line += text.count("\n", at, start)
         at = start
-        if wrapped and text.startswith("]", at):
+        if is_wrapped and text.startswith("]", at):
             _check_end_of_wrapper(text[at + 1 :] + file.read(MOST), name, line)
             return
         if depth and text.startswith("]", at):
@@ -123,15 +154,27 @@ def _values(file: TextIO, name: str, *, is_large: bool) -> Iterator[tuple[int, A
                 continue
             if at == len(text) and not depth:
                 return
+            broken = text[at : text.find("\n", at) + 1 or None]
+            if not depth and fault_in(broken, name, line, encoding):
+                if not broken.endswith("\n"):
+                    broken += file.readline(MOST)
+                yield _Value(line, broken, is_suspect=True)
+                at = min(len(text), at + len(broken))
+                line += bool(line)
+                continue
+            if fault := fault_in(text[at : error.pos + 1], name, line, encoding):
+                raise UserError(fault.problem, key=fault.key, hint=fault.hint) from None
             what = "ends too early" if at == len(text) else f"is not valid JSON ({error.msg})"
             hint = "is the file complete? Each record is written as {…}, with double quotes"
-            raise UserError(f"{name}:{line} {what}", key="data.files", hint=hint) from None
+            raise UserError(f"{line_of(name, line)} {what}", key="data.files", hint=hint) from None
         except ValueError:
-            raise UserError(f"{name}:{line} has a number with too many digits", key="data.files") from None
-        if text.count("[", at, stop) + text.count("{", at, stop) > MOST_DEPTH and is_too_deep(value):
+            raise UserError(f"{line_of(name, line)} has a number with too many digits", key="data.files") from None
+        source = text[at:stop]
+        if source.count("[") + source.count("{") > MOST_DEPTH and is_too_deep(value):
             raise _too_deep(name, line)
-        yield line, value
-        line += text.count("\n", at, stop)
+        is_suspect = _SURROGATE.search(source) is not None or fault_in(source, name, line, encoding) is not None
+        yield _Value(line, value, is_suspect)
+        line += source.count("\n")
         at, size = stop, CHUNK
 
 
@@ -149,11 +192,12 @@ def too_long(name: str, line: int, *, may_hold_records: bool = False) -> UserErr
     hint = 'split it, or save it as plain text and write source = "files"'
     if may_hold_records:
         hint = f"if it holds many records, write each on a line of its own, as JSON Lines; otherwise {hint}"
-    return UserError(f"{name}:{line} is a record of more than {MOST:,} characters", key="data.files", hint=hint)
+    problem = f"{line_of(name, line)} is a record of more than {MOST:,} characters"
+    return UserError(problem, key="data.files", hint=hint)
 
 
 def _too_deep(name: str, line: int) -> UserError:
-    problem = f"{name}:{line} is nested more than {MOST_DEPTH} levels deep"
+    problem = f"{line_of(name, line)} is nested more than {MOST_DEPTH} levels deep"
     return UserError(problem, key="data.files", hint="write a record as a table of texts and messages")
 
 

@@ -11,7 +11,8 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from itertools import chain, islice
 
-from shoal.data.documents import Document, opened
+from shoal.data.decoding import DEFERRED, UndecodableError, fault_in, opened
+from shoal.data.documents import Document
 from shoal.data.formats import json_values
 from shoal.errors import UserError
 
@@ -22,13 +23,18 @@ _NONE = "\x1f"
 """The separator of single-column files."""
 
 
-def read(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, str]]:
+def read(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, str] | UndecodableError]:
     csv.field_size_limit(json_values.MOST)
     name = document.path.name
     separator = separator_of(document)
-    with opened(document, newline="") as file:
+    with opened(document.path, document.encoding, DEFERRED) as file:
         names: list[str] | None = None
         for line, row in _rows(file, separator, name):
+            if error := fault_in(separator.join(row), name, line, document.encoding):
+                if names is None:
+                    raise error
+                yield error
+                continue
             if not any(row) or (names is None and _is_above(row, separator)):
                 continue
             if names is None:
@@ -42,7 +48,7 @@ def read(document: Document, fields: Collection[str] | None = None) -> Iterator[
 
 
 def separator_of(document: Document) -> str:
-    with opened(document, newline="") as file:
+    with opened(document.path, document.encoding, DEFERRED) as file:
         return _separator(file.read(_HEAD))
 
 

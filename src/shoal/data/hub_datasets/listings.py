@@ -18,11 +18,11 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from shoal.data.formats import Record
+from shoal.data.formats import Entry, Record
 from shoal.data.hub_datasets import remote_records
 from shoal.data.hub_datasets.names import PinnedDataset, file_name
 from shoal.data.hub_datasets.remote_files import RemoteFile
-from shoal.data.record_texts import document_of
+from shoal.data.record_texts import document_of, is_needed
 from shoal.utils import progress
 from shoal.utils.files import write_whole
 
@@ -52,8 +52,8 @@ class Piece(BaseModel):
     stop: int = Field(ge=0, le=1 << 60)
     shares: int = Field(default=1, ge=1)
 
-    def records(self) -> Iterator[Record]:
-        """Raises a `UserError` if the file is damaged, and as `RemoteFile.read` does."""
+    def records(self, *, exact: bool = True) -> Iterator[Entry]:
+        """Those for `document_of`. Raises a `UserError` if the file is damaged, and as `RemoteFile.read` does."""
         span = range(self.start, self.stop)
         if self.unit == "bytes":
             return remote_records.json_records(self.file, span)
@@ -61,7 +61,8 @@ class Piece(BaseModel):
             firsts = remote_records.first_rows(self.file)
             groups = len(firsts) - 1
             span = range(*(firsts[min(groups, groups * share // self.shares)] for share in (self.start, self.stop)))
-        return remote_records.parquet_records(self.file, span, self.fields)
+        columns = [name for name in remote_records.column_names(self.file) if is_needed(name, self.fields, exact=exact)]
+        return remote_records.parquet_records(self.file, span, columns)
 
 
 Pieces = Iterator[tuple[Piece, int]]
@@ -85,7 +86,7 @@ class Listing:
         """The first records of the split; none if it cannot be read in pieces, and so has to be copied."""
         if self._is_parquet:
             read = partial(remote_records.parquet_records, self.files[0], range(FIRST_RECORDS), None)
-            return self._remembered("records", None, lambda: list(read()))
+            return self._remembered("records", None, lambda: [each for each in read() if isinstance(each, dict)])
         if self.files and self.dataset.rows is None and all(remote_records.is_json(file.path) for file in self.files):
             return self._remembered("records", None, lambda: list(islice(self._json_head[0], FIRST_RECORDS)))
         return []
@@ -154,7 +155,8 @@ class Listing:
 
         def measure() -> float:
             records, nbytes = self._json_head
-            return sum(len(document_of(record, fields, self.files[0].name)) for record in records) / nbytes
+            texts = (document_of(record, fields, self.files[0].name, exact=True) for record in records)
+            return sum(map(len, texts)) / nbytes
 
         text_per_byte = self._remembered("density", fields, measure)
         for file in self.files:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import json
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
@@ -11,9 +10,8 @@ from operator import add
 from pathlib import PurePosixPath
 from typing import Any, BinaryIO
 
-from shoal.data import compressed
-from shoal.data.formats import Record, columnar, json_values
-from shoal.data.formats.column_types import record_decoder
+from shoal.data import compressed, decoding
+from shoal.data.formats import Entry, Record, columnar, json_values
 from shoal.data.hub_datasets.remote_files import KEY, REQUEST_BYTES, RemoteFile
 from shoal.errors import UserError
 
@@ -71,8 +69,17 @@ def _dense_end(footer: Any, groups: Sequence[int], fields: Collection[str] | Non
     return end if sum(sizes) >= _DENSE_SHARE * (end - min(starts, default=0)) else 0
 
 
-def parquet_records(file: RemoteFile, rows: range, fields: Collection[str] | None) -> Iterator[Record]:
+def column_names(file: RemoteFile) -> list[str]:
+    with columnar.explained(file.name):
+        return _footer(file).schema.to_arrow_schema().names
+
+
+def parquet_records(file: RemoteFile, rows: range, fields: Collection[str] | None) -> Iterator[Entry]:
     """The `fields` of the `rows`. Other row groups are not downloaded, nor are large columns of other fields."""
+    return columnar.entries_of(_batches(file, rows, fields), file.name, rows.start + 1)
+
+
+def _batches(file: RemoteFile, rows: range, fields: Collection[str] | None) -> Iterator[tuple[Any, Any]]:
     firsts = first_rows(file)
     groups = [group for group in range(len(firsts) - 1) if firsts[group] < rows.stop and rows.start < firsts[group + 1]]
     if not groups:
@@ -83,11 +90,11 @@ def parquet_records(file: RemoteFile, rows: range, fields: Collection[str] | Non
         footer = _footer(file)
         source = file.open(needed_until=_dense_end(footer, groups, fields))
         reader = parquet.ParquetFile(source, metadata=footer, buffer_size=REQUEST_BYTES, pre_buffer=False)
-        decode = record_decoder(reader.schema_arrow)
+        schema = reader.schema_arrow
         row = firsts[groups[0]]
         for batch in columnar.batches_of(reader, groups, fields):
             wanted = batch.slice(0, rows.stop - row).slice(min(batch.num_rows, max(0, rows.start - row)))
-            yield from map(decode, wanted.to_pylist())
+            yield schema, wanted
             row += batch.num_rows
             if row >= rows.stop:
                 return
@@ -96,11 +103,11 @@ def parquet_records(file: RemoteFile, rows: range, fields: Collection[str] | Non
 # -------------------------------------------------------------------------------------------------------- JSON Lines
 
 
-def json_records(file: RemoteFile, span: range) -> Iterator[Record]:
+def json_records(file: RemoteFile, span: range) -> Iterator[Entry]:
     """The records whose lines begin within the bytes `span`. A compressed file is read whole."""
     if is_compressed(file.path):
         with compressed.unpacked(io.BufferedReader(file.open(), REQUEST_BYTES // 4), file.name, file.size) as lines:
-            yield from (_record(line, file) for line in _lines(lines, file) if line.strip())
+            yield from (entry for line in _lines(lines, file) for entry in _entries(line, file))
         return
     raw = file.open()
     position = raw.seek(max(0, span.start - 1))
@@ -109,8 +116,7 @@ def json_records(file: RemoteFile, span: range) -> Iterator[Record]:
         position += len(next(lines, b""))  # the rest of a line that has begun earlier
     while position < span.stop and (line := next(lines, b"")):
         position += len(line)
-        if line.strip():
-            yield _record(line, file)
+        yield from _entries(line, file)
 
 
 def json_head(file: RemoteFile) -> tuple[list[Record], int]:
@@ -119,8 +125,7 @@ def json_head(file: RemoteFile) -> tuple[list[Record], int]:
     records = list[Record]()
     with suppress(UserError), compressed.unpacked(io.BytesIO(head), file.name, len(head)) as lines:
         for line in _lines(lines, file):  # it usually ends with an error, within a record
-            if line.strip():
-                records.append(_record(line, file))
+            records += [entry for entry in _entries(line, file) if isinstance(entry, dict)]
     return records, len(head)
 
 
@@ -131,8 +136,6 @@ def _lines(stream: BinaryIO, file: RemoteFile) -> Iterator[bytes]:
         yield line
 
 
-def _record(line: bytes, file: RemoteFile) -> Record:
-    with suppress(ValueError, RecursionError):
-        if isinstance(record := json.loads(line.decode("utf-8-sig", "replace"), strict=False), dict):
-            return record
-    raise UserError(f"{file.name} has a line that is not a record", key=KEY, hint="download its files, and name those")
+def _entries(line: bytes, file: RemoteFile) -> Iterator[Entry]:
+    text = line.decode(decoding.DEFAULT, decoding.DEFERRED).strip()
+    return json_values.in_lines(io.StringIO(text), file.name, line=0)

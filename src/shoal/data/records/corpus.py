@@ -42,7 +42,7 @@ from shoal.data.tokenizer import RENDERING, Part, Tokenizer
 from shoal.data.turns import Conversation, Turn
 from shoal.utils import progress
 
-FORMAT = 10
+FORMAT = 11
 """Cache version. Increase it when the same records would give other tokens, another split or another accounting."""
 
 
@@ -75,7 +75,7 @@ def load_records(
     Without validation files, about the share `held_out` of the records is held out, chosen by a hash of their content.
 
     Args:
-        encoding: the fallback encoding; see `shoal.data.documents`.
+        encoding: that of the files; see `shoal.data.decoding`.
         fields: the fields to read; None detects them by name.
         pack: whether samples share windows; see `shoal.data.packing`.
         rendering, text_only: the job's ``data.rendering`` and ``data.text_only``.

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 from array import array
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache, partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -18,6 +20,7 @@ from numpy.typing import NDArray
 from shoal.data import documents, formats
 from shoal.data.accounting import Accounting, Place
 from shoal.data.content import NotText
+from shoal.data.decoding import Losses, UndecodableError
 from shoal.data.documents import Document
 from shoal.data.file_kinds import refuse_known_kind
 from shoal.data.formats import columnar
@@ -38,6 +41,7 @@ class RecordFile:
     Args:
         validation: it is one of the validation files.
         first: its first records; see `FIRST`.
+        count_losses: accounts for the undecodable records of its split, and refuses too many.
         rules: by which it is read.
     """
 
@@ -46,11 +50,15 @@ class RecordFile:
     first: Sequence[formats.Record]
     document: Document
     reader: formats.Reader
+    count_losses: Callable[[], None]
     rules: Rules = DEFAULT_RULES
 
     def __iter__(self) -> Iterator[tuple[Place, formats.Record]]:
         for number, record in enumerate(self.reader(self.document, None), 1):
-            yield Place(self.name, number), record
+            if isinstance(record, UndecodableError):
+                self.count_losses()
+            else:
+                yield Place(self.name, number), record
 
 
 def open_records(
@@ -62,26 +70,47 @@ def open_records(
         UserError: a split has no record file, or a file is malformed.
         OSError: a file cannot be read.
     """
+    train = _open_split(splits, encoding, accounting, rules, validation=False)
+    return train + _open_split(splits, encoding, accounting, rules, validation=True)
+
+
+def _open_split(
+    splits: Splits, encoding: str | None, accounting: Accounting, rules: Rules, *, validation: bool
+) -> list[RecordFile]:
+    losses = Losses(accounting)
+    firsts = dict[Path, list[formats.Record]]()
+
+    def open_document(path: Path) -> Document:
+        document = formats.document_in(path, encoding)
+        entries = _reader(path, rules)(document, None) if document.size else ()
+        firsts[path] = first_of(entries, math.inf if rules.are_earlier else FIRST_CHARACTERS)
+        return document
+
+    @cache
+    def count_losses() -> None:
+        """Read the split once more. That is only needed if a record is undecodable."""
+        for document in found:
+            for number, entry in enumerate(_reader(document.path, rules)(document, None), 1):
+                losses.records += 1
+                if isinstance(entry, UndecodableError):
+                    losses.drop_record(Place(splits.name(document.path), number), entry)
+        losses.check()
+
+    paths = _record_paths(splits, accounting, validation=validation)
+    found, others = documents.find(paths, open_document, splits.name, losses)
+    for place, reason in others:
+        accounting.skip(place.file, reason)
     made = list[RecordFile]()
-    for validation, paths in enumerate((splits.train, splits.validation)):
-        for document in _documents(
-            paths, splits, encoding, accounting, "data.validation" if validation else "data.files"
-        ):
-            name = splits.name(document.path)
+    for document in found:
+        name = splits.name(document.path)
+        if first := firsts[document.path]:
             reader = _reader(document.path, rules)
-            if first := _first(reader(document, None), rules):
-                made.append(
-                    RecordFile(
-                        name=name,
-                        validation=bool(validation),
-                        first=first,
-                        document=document,
-                        reader=reader,
-                        rules=rules,
-                    )
-                )
-            else:
-                accounting.skip(name, "no records")
+            file = partial(RecordFile, name=name, validation=validation, first=first, document=document)
+            made.append(file(reader=reader, count_losses=count_losses, rules=rules))
+        else:
+            if any(_reader(document.path, rules)(document, None)):
+                count_losses()
+            accounting.skip(name, "no records")
     return made
 
 
@@ -92,21 +121,22 @@ def _reader(path: Path, rules: Rules) -> formats.Reader:
     return columnar.read_as_stored if is_columnar and rules.are_earlier else reader
 
 
-def _first(records: Iterator[formats.Record], rules: Rules) -> list[formats.Record]:
+def first_of(entries: Iterable[formats.Entry], most_characters: float = FIRST_CHARACTERS) -> list[formats.Record]:
+    """The first records that can be decoded."""
     first = list[formats.Record]()
     characters = 0
-    for record in islice(records, FIRST):
+    for record in islice((entry for entry in entries if isinstance(entry, dict)), FIRST):
         first.append(record)
         characters += size_of(record)
-        if characters > FIRST_CHARACTERS and not rules.are_earlier:
+        if characters > most_characters:
             break
     return first
 
 
-def _documents(
-    paths: Sequence[Path], splits: Splits, encoding: str | None, accounting: Accounting, key: str
-) -> list[Document]:
-    """The record files among `paths`, in their order."""
+def _record_paths(splits: Splits, accounting: Accounting, *, validation: bool) -> list[Path]:
+    """The record files of a split, in their order. The others are counted as skipped."""
+    paths = splits.validation if validation else splits.train
+    key = "data.validation" if validation else "data.files"
     paths = [path for path in paths if not formats.is_metadata(path)] or paths
     readable = [path for path in paths if formats.reader(path)]
     if paths and not readable:
@@ -114,16 +144,10 @@ def _documents(
         known = ", ".join([*formats.TEXTUAL, *formats.BINARY])
         hint = f'supported are {known}; for plain text write source = "files"'
         raise UserError(f"{paths[0].name} is not a record file", key=key, hint=hint)
-    binary = [path for path in readable if path.suffix.lower() in formats.BINARY]
-    textual = [path for path in readable if path.suffix.lower() not in formats.BINARY]
-    found, tables = documents.find(textual, encoding), documents.find(binary, documents.BYTES)
-    whole = {each.path: each for each in (*found.documents, *tables.documents)}
-    others = [(path, "not records") for path in paths if not formats.reader(path)]
-    for path, reason in (*others, *documents.problems(textual, found), *documents.problems(binary, tables)):
-        accounting.skip(splits.name(path), reason)
-    for place in found.damaged:
-        accounting.note(Place(splits.name(textual[place])), "UTF-8 with damaged characters")
-    return [whole[path] for path in paths if path in whole]
+    for path in paths:
+        if not formats.reader(path):
+            accounting.skip(splits.name(path), "not records")
+    return readable
 
 
 @contextmanager

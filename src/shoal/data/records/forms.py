@@ -112,22 +112,18 @@ class Forms:
         self._rules = rules
         there = list(dict.fromkeys(key for record in first for key in record))
         check_given(given, there, name)
-        self._name, self._given = name, None if given is None else tuple(given)
+        self._name = name
+        self._given = None if given is None else without_rejected(given)
         self._guessed = list[list[Form]]()
-        if given is None and not any(_known(tuple(record)) for record in first):
+        if given is None and not any(known_forms(tuple(record)) for record in first):
             self._guessed = [[_guess(first, there, name)]]
-        if given is not None and is_preference(given):
-            self._given = (*given[:-2], *(name for name in given[-2:] if side_of(name) != REJECTED))
 
     def fitting(self, record: Mapping[str, Any]) -> list[Form]:
-        """The forms in which `record` can be read. A text beside its parts, as in Alpaca, only repeats them."""
-        for tier in self._tiers(record):
-            if whole := [form for form in tier if not _missing(record, form)]:
-                return [form for form in whole if not all(plain(name) in TEXTS for name in form)] or whole
-        return []
+        """The forms in which `record` can be read."""
+        return fitting(record, self._tiers(record))
 
     def _tiers(self, record: Mapping[str, Any]) -> list[list[Form]]:
-        return [[self._given]] if self._given else _known(tuple(record)) or self._guessed
+        return [[self._given]] if self._given else known_forms(tuple(record)) or self._guessed
 
     def read(self, record: Mapping[str, Any]) -> Reading:
         """The sample in `record`.
@@ -145,6 +141,21 @@ class Forms:
         if nearest is None:
             return Reading(dropped="no known fields")
         return Reading(used=nearest, dropped=f'"{_missing(record, nearest)[:60]}" is missing or empty')
+
+
+def without_rejected(given: Sequence[str]) -> Form:
+    """The job's ``data.fields``, of a preference pair only with the chosen answer."""
+    if not is_preference(given):
+        return tuple(given)
+    return (*given[:-2], *(name for name in given[-2:] if side_of(name) != REJECTED))
+
+
+def fitting(record: Mapping[str, Any], tiers: Iterable[Sequence[Form]]) -> list[Form]:
+    """The forms of the first tier that `record` fills. A text beside its parts, as in Alpaca, only repeats them."""
+    for tier in tiers:
+        if whole := [form for form in tier if not _missing(record, form)]:
+            return [form for form in whole if not all(plain(name) in TEXTS for name in form)] or whole
+    return []
 
 
 def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False, rules: Rules = DEFAULT_RULES) -> Reading:
@@ -175,7 +186,7 @@ def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False, rul
         tools = json_list(fields.take(_TOOLS, always=True) or [], "tools")
         tools = tools if rules.are_earlier else read_tools(tools)
         sample = Conversation(turns, tools, {key: value for key, value in variables.items() if value is not None})
-    dropped = _marked(fields, conversation=not isinstance(sample, str))
+    dropped = marked(record, form, fields.used, conversation=not isinstance(sample, str))
     attached = [] if dropped or rules.are_earlier else fields.attached(is_text=isinstance(sample, str))
     if rules.text_only and (attached or any(attachments.kind_named(n.rpartition(".")[2]) for n in fields.ignored)):
         sample = _without_placeholders(sample)
@@ -307,18 +318,19 @@ def _shared(one: Sequence[Turn], other: Sequence[Turn]) -> int:
     return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
 
 
-def _marked(fields: Fields, *, conversation: bool) -> str:
-    """The reason to drop a record that is marked as not to be learned; otherwise empty.
+def marked(record: Mapping[str, Any], form: Sequence[str], used: set[str], *, conversation: bool) -> str:
+    """The reason to drop a record that is marked as not to be learned; otherwise empty. Marks are added to `used`.
 
     A ``label`` is a mark only beside an answer, and only as true or false. Otherwise it is a class.
     """
+    names = by_plain_name(tuple(record))
     for wanted in MARKS:
-        name = fields.names.get(wanted)
-        if name is None or name in fields.form or (mark := mark_of(fields.record[name])) is None:
+        name = names.get(wanted)
+        if name is None or name in form or (mark := mark_of(record[name])) is None:
             continue
-        if wanted == "label" and not (conversation and plain(str(fields.record[name])) in ("true", "false")):
+        if wanted == "label" and not (conversation and plain(str(record[name])) in ("true", "false")):
             continue
-        fields.used.add(name)
+        used.add(name)
         if not mark:
             return f'marked by "{name}" as not to be learned'
     return ""
@@ -339,7 +351,7 @@ def _filled(record: Mapping[str, Any], names: Iterable[str]) -> int:
 
 
 @lru_cache(maxsize=256)
-def _known(keys: tuple[str, ...]) -> list[list[Form]]:
+def known_forms(keys: tuple[str, ...]) -> list[list[Form]]:
     """The known forms that a record with these keys may have, by tier."""
     names = by_plain_name(keys)
     tiers = [[tuple(map(names.__getitem__, form)) for form in tier if names.keys() >= {*form}] for tier in _TIERS]

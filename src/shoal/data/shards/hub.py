@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import cache
 
 from pydantic import ValidationError
 
 from shoal.data import compressed, record_texts
+from shoal.data.accounting import Accounting, Place
+from shoal.data.decoding import Losses
 from shoal.data.hub_datasets import copies, names
 from shoal.data.hub_datasets.listings import Listing, Piece
 from shoal.data.hub_datasets.remote_files import RemoteFile
 from shoal.data.shards.parts import LARGE_BYTES, Content, Part, Reading
 from shoal.data.shards.surveying import shard_bytes
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
 
 REMOTE = True
 LARGEST_PIECE_BYTES = LARGE_BYTES // 4
@@ -23,6 +27,8 @@ MOST_PIECES = 100_000
 HEADS = 16
 HEAD_BYTES = 1 << 22
 """Of so many large parts, the first few megabytes are parts of their own, with which a run can begin at once."""
+LEAST_SAMPLE = 3000
+"""The share of undecodable records is that among those read so far, but among at least so many."""
 _USUAL_COMPRESSION = 2
 
 
@@ -67,20 +73,56 @@ def _piece_bytes(listing: Listing) -> int:
 
 
 def read(part: Part, reading: Reading) -> Iterator[Content]:
-    """Raises `Unreachable` if the Hub does not answer, and another `UserError` if the part is invalid or refused."""
+    """Raises `Unreachable` if the Hub does not answer, and another `UserError` if the part is invalid or refused.
+
+    No survey has read the part, so its dropped records are counted and reported here.
+    """
     place = _place_of(part)
+    name = place.file.name
+    exact = bool(reading.fields)
     most_bytes = max(compressed.LEAST_BYTES, 8 * part.bytes)
+    tally = _tally(place.file.repository, place.file.commit)
     nbytes = 0
-    for record in place.records():
-        document = record_texts.document_of(record, place.fields, place.file.name)
+    for record in place.records(exact=exact):
+        document = record_texts.document_of(record, place.fields, name, exact=exact)
         if place.is_head or nbytes >= place.head_bytes:
+            tally.count(document, name)
             yield document
         nbytes += len(document)
         if place.is_head and nbytes >= place.head_bytes:
             return
         if nbytes > most_bytes:
             hint = "download the dataset's files, and name those"
-            raise UserError(f"{place.file.name} has far more text than was expected", key="data.files", hint=hint)
+            raise UserError(f"{name} has far more text than was expected", key="data.files", hint=hint)
+
+
+class _Tally:
+    """The records of one dataset that this process has read."""
+
+    def __init__(self) -> None:
+        self._losses = Losses(Accounting())
+        self._records = 0
+        self._reported = set[tuple[str, str]]()
+
+    def count(self, document: Content, name: str) -> None:
+        """Raises a `UserError` if too many cannot be decoded."""
+        self._records += 1
+        if not isinstance(document, record_texts.Dropped):
+            return
+        if (error := document.error) is not None:
+            error.hint = "download the dataset's files, repair them or set data.encoding, and name those"
+            self._losses.records = max(LEAST_SAMPLE, self._records)
+            self._losses.drop_record(Place(name), error)
+            self._losses.check()
+        finding = (document.reason, name if error else "")
+        if finding not in self._reported:
+            self._reported.add(finding)
+            warnings.warn(f"data: dropping records: {document.reason} (first: {Place(name)})", Notice, stacklevel=2)
+
+
+@cache
+def _tally(repository: str, commit: str) -> _Tally:
+    return _Tally()
 
 
 def _place_of(part: Part) -> _Place:

@@ -6,7 +6,9 @@ import importlib
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple, Protocol, cast
 
-from shoal.data.shards.parts import Content, Part, Reading, digest_of
+from shoal.data.documents import NOT_TEXT as NOT_TEXT
+from shoal.data.shards.parts import Content, Part, Reading, digest_of, fingerprint
+from shoal.data.tokenizer import character_start
 
 READERS = {
     "hub": "shoal.data.shards.hub",
@@ -15,7 +17,6 @@ READERS = {
     "plain": "shoal.data.shards.plain",
 }
 """Name → module. The first that accepts an input reads it."""
-NOT_TEXT = "not text"
 LINE_BYTES = 4096
 """The distance within which a cut moves to the start of a line or a word."""
 
@@ -32,7 +33,7 @@ class Reader(Protocol):
     def accepts(self, name: str, reading: Reading) -> bool: ...
 
     def parts(self, name: str, reading: Reading) -> Iterable[Part]:
-        """The parts of an input, in order. Raises `UnusableFileError` for a file that is to be left out."""
+        """The parts of an input, in order. A file to be left out raises `UnusableFileError` or `UndecodableError`."""
         ...
 
     def read(self, part: Part, reading: Reading) -> Iterable[Content]:
@@ -70,23 +71,26 @@ def is_remote(part: Part) -> bool:
 
 
 def pieces_of(part: Part, reading: Reading) -> Iterator[Piece]:
-    """The non-empty documents of a part, on its side of the held-out tail.
+    """The non-empty documents of a part, on its side of the held-out tail, without the omitted ones.
 
     Raises:
         ChangedPartError: its file has changed.
         UserError, OSError: it cannot be read.
     """
     stream = reader_named(part.reader).read(part, reading)
-    if not part.digest and not part.tail:  # it may be too large for a list
+    if not part.digest and not part.tail and not part.omitted:  # it may be too large for a list
         yield from (Piece(document, part.opens, part.closes) for document in stream if len(document))
         return
     documents = list(stream)
     if part.digest and digest_of(documents) != part.digest:
         raise ChangedPartError(part.file)
     cut = _tail_start(documents, part.tail)
+    omitted = frozenset(part.omitted)
     for document in documents:
         at = min(max(cut, 0), len(document))
         cut -= len(document)
+        if omitted and fingerprint(document) in omitted:
+            continue
         if part.is_tail and at < len(document):
             yield Piece(document[at:], part.opens and at == 0, part.closes)
         elif not part.is_tail and at > 0:
@@ -120,12 +124,6 @@ def boundary_before(text: bytes, at: int, reach: int = LINE_BYTES) -> int:
     if (space := text.rfind(b" ", first, at)) > 0:
         return space
     return character_start(text, at)
-
-
-def character_start(text: bytes, at: int) -> int:
-    """The start of the UTF-8 character that byte `at` belongs to."""
-    starts = (place for place in range(at, max(-1, at - 4), -1) if place >= len(text) or text[place] & 0xC0 != 0x80)
-    return next(starts, at)
 
 
 def cut_text(text: bytes, size: int) -> Iterator[bytes]:

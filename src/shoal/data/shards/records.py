@@ -1,52 +1,39 @@
 """The reader of records with text or ready token ids. Each record is one document; see `shoal.data.record_texts`.
 
 JSON Lines are read in ranges of bytes, and Parquet in ranges of a row group's rows. Of any other large file, the texts
-are first copied to JSON Lines in the cache.
+are first copied to JSON Lines in the cache. All go through the readers of `shoal.data.formats`.
 """
 
 from __future__ import annotations
 
-import codecs
+import io
 import json
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
 from functools import lru_cache, partial
-from itertools import pairwise
+from itertools import pairwise, tee
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
-from shoal.data import compressed, documents, formats
-from shoal.data.documents import Document
-from shoal.data.formats import columnar, json_values
-from shoal.data.formats.column_types import record_decoder
-from shoal.data.record_texts import IDS, document_of
-from shoal.data.records.names import TEXTS
+import numpy as np
+
+from shoal.data import compressed, decoding, formats
+from shoal.data.decoding import UndecodableError
+from shoal.data.formats import Entry, columnar, json_values
+from shoal.data.record_texts import NO_TEXT, Dropped, document_of, is_needed, text_fields
+from shoal.data.records.files import first_of
 from shoal.data.shards import unpacking
 from shoal.data.shards.parts import Content, Part, Reading
-from shoal.data.shards.readers import NOT_TEXT, UnusableFileError
-from shoal.errors import UserError
+from shoal.data.shards.readers import ChangedPartError
 
 REMOTE = False
 LARGEST_GROUP_BYTES = 1 << 23
 """A larger row group would take too much memory and time for each of its parts."""
+_COPY_FORMAT = 2
 
 
 def accepts(name: str, reading: Reading) -> bool:
     return reading.records and formats.reader(Path(name)) is not None and not formats.is_metadata(Path(name))
-
-
-def _fields(names: Collection[str], given: Sequence[str] | None, file: str) -> list[str]:
-    """The fields to read, given the `names` of those of a file's first record. It may lack some that are `given`.
-
-    Raises:
-        UserError: it has none of them.
-    """
-    there = [field for field in given or (*TEXTS, IDS[0]) if field in names]
-    if not there:
-        problem = f'{file} has no field "{(given or TEXTS)[0]}", only {", ".join(map(repr, list(names)[:8]))}'
-        raise UserError(problem, key="data.fields", hint="name the fields with the text")
-    return list(given or there[:1])
 
 
 def parts(name: str, reading: Reading) -> Iterator[Part]:
@@ -55,126 +42,155 @@ def parts(name: str, reading: Reading) -> Iterator[Part]:
     size = path.stat().st_size
     if size * unpacking.USUAL_COMPRESSION <= reading.shard_bytes:
         yield part(bytes=size)
-    elif path.suffix.lower() == ".parquet" and (groups := _row_groups(path, reading)) is not None:
-        for group, (rows, nbytes) in enumerate(groups):
-            count = max(1, min(rows, round(nbytes / reading.part_bytes)))
-            for start, stop in pairwise(rows * number // count for number in range(count + 1)):
-                yield part(place={"group": group, "rows": [start, stop]}, bytes=math.ceil(nbytes / count))
+    elif path.suffix.lower() == ".parquet" and (places := _row_ranges(path, reading)) is not None:
+        yield from (part(place=place, bytes=nbytes) for place, nbytes in places)
+    elif (starts := _starts_of_json_lines(path, reading)) is not None:
+        with decoding.opened(path, None, decoding.DEFERRED) as file:
+            fields = _fields(json_values.in_lines(file, path.name), path, reading)
+        line = 1
+        for start, stop in pairwise(starts):
+            yield part(place={"fields": fields, "range": [start, stop], "line": line}, bytes=stop - start)
+            line += unpacking.read_range(unpacking.decompressed(path), start, stop).count(b"\n")
     else:
-        fields = _fields_of_lines(path, reading)
-        for start, stop in pairwise(_line_starts(_lines(path, fields, reading), reading.part_bytes)):
-            yield part(place={"fields": fields, "range": [start, stop]}, bytes=stop - start)
+        for start, stop in pairwise(_record_starts(_copy(path, reading), reading.part_bytes)):
+            yield part(place={"fields": None, "range": [start, stop]}, bytes=stop - start)
 
 
 def read(part: Part, reading: Reading) -> list[Content]:
     path = Path(part.file)
-    if "group" in part.place:
-        start, stop = part.place["rows"]
-        table = _table(path, path.stat().st_mtime_ns, part.place["group"], reading.fields)
-        records = map(record_decoder(table.schema), table[start:stop].to_pylist())
-        return [document_of(record, reading.fields or table.column_names, path.name) for record in records]
-    if "range" in part.place:
-        fields = part.place["fields"]
-        records = _records_in_lines(_lines(path, fields, reading), *part.place["range"])
-        return [document_of(record, fields or [*record], path.name) for record in records]
-    return list(_contents(path, reading))
+    place = part.place
+    fields = place.get("fields", ())
+    if "group" in place:
+        version = path.stat().st_mtime_ns
+        fields, _ = _columns(path, version, reading.fields)
+        table, rows_before = _table(path, version, reading.fields, place["group"])
+        start, stop = place["rows"]
+        entries = columnar.entries_of([(table.schema, table[start:stop])], path.name, rows_before + start + 1)
+    elif fields is None:
+        copied = unpacking.read_range(_copy(path, reading), *place["range"])
+        try:
+            return [_from_copy(json.loads(line), path) for line in copied.splitlines()]
+        except ValueError:  # the range is that of another copy
+            raise ChangedPartError(part.file) from None
+    elif "range" in place:
+        lines = io.BytesIO(unpacking.read_range(unpacking.decompressed(path), *place["range"]))
+        file = io.TextIOWrapper(lines, decoding.DEFAULT, decoding.DEFERRED)
+        entries = json_values.in_lines(file, path.name, place.get("line", 0))
+    else:
+        return list(_contents(path, reading))
+    return [document_of(entry, fields, path.name, exact=bool(reading.fields)) for entry in entries]
 
 
-def _document(path: Path, reading: Reading) -> Document:
-    if path.suffix.lower() in formats.BINARY:
-        return Document(path=path, stop=0, digest="")
-    if (document := documents.document_in(path, reading.encoding)) is None:
-        raise UnusableFileError(NOT_TEXT)
-    return document
+def _fields(entries: Iterable[Entry], path: Path, reading: Reading) -> list[str]:
+    """The usual fields of a file that begins with these entries. None are needed if it has no record."""
+    first = first_of(entries)
+    return text_fields(first, path.name, reading.fields) if first else []
+
+
+def _entries(path: Path, reading: Reading) -> Iterator[Entry]:
+    reader = formats.reader(path)
+    assert reader is not None, f"{path} was accepted"
+    return reader(formats.document_in(path, reading.encoding, hashed=False), None)
 
 
 def _contents(path: Path, reading: Reading) -> Iterator[Content]:
     """The documents of a whole file in any format."""
-    reader = formats.reader(path)
-    assert reader is not None, f"{path} was accepted"
-    fields = None
-    for record in reader(_document(path, reading), None):
-        fields = fields or _fields(record, reading.fields, path.name)
-        yield document_of(record, fields, path.name)
+    ahead, entries = tee(_entries(path, reading))
+    fields = _fields(ahead, path, reading)
+    del ahead  # it would keep all entries in memory
+    for entry in entries:
+        yield document_of(entry, fields, path.name, exact=bool(reading.fields))
 
 
-def _fields_of_lines(path: Path, reading: Reading) -> list[str] | None:
-    """The fields to read if the file is JSON Lines in UTF-8, judged by its first line."""
-    if formats.reader(path) is not json_values.read or reading.encoding is not None:
-        return None
-    with compressed.opened(path) as file:
-        line = file.readline(json_values.MOST)
-    with suppress(ValueError, RecursionError, UserError):
-        record = json.loads(line.decode("utf-8-sig"), strict=False)
-        if isinstance(record, Mapping):
-            return _fields(record, reading.fields, path.name)
-    return None
-
-
-def _lines(path: Path, fields: Sequence[str] | None, reading: Reading) -> Path:
-    """The records as uncompressed JSON Lines: the file's own if their `fields` are known, and otherwise a copy."""
-    if fields is not None:
-        return unpacking.decompressed(path)
+def _copy(path: Path, reading: Reading) -> Path:
+    """The documents of a file as JSON Lines in the cache."""
 
     def lines() -> Iterator[bytes]:
         for content in _contents(path, reading):
-            record = {TEXTS[0]: content.decode()} if isinstance(content, bytes) else {IDS[0]: content.tolist()}
-            yield json.dumps(record, ensure_ascii=False).encode() + b"\n"
+            yield json.dumps(_for_copy(content), ensure_ascii=False).encode() + b"\n"
 
-    return unpacking.cached_copy(path, (reading.fields, reading.encoding), lines)
+    return unpacking.cached_copy(path, (_COPY_FORMAT, reading.fields, reading.encoding), lines)
 
 
-def _line_starts(path: Path, distance: int) -> Iterator[int]:
-    """The starts of lines that are about `distance` apart, and the file's size."""
+def _for_copy(content: Content) -> dict[str, Any]:
+    """Stored indexes have ranges of the copy, so the lines of texts, empty texts and ids must keep their form."""
+    if isinstance(content, Dropped) and content is not NO_TEXT:
+        error = content.error
+        return {"dropped": content.reason, "error": error and (error.number, error.reason, error.hint)}
+    return {"text": content.decode()} if isinstance(content, bytes) else {"input_ids": content.tolist()}
+
+
+def _from_copy(line: dict[str, Any], path: Path) -> Content:
+    if "dropped" in line:
+        return Dropped.of(line["dropped"], line["error"] and UndecodableError(path.name, *line["error"]))
+    return (line["text"].encode() or NO_TEXT) if "text" in line else np.array(line["input_ids"], np.int64)
+
+
+def _starts_of_json_lines(path: Path, reading: Reading) -> list[int] | None:
+    """The `_record_starts` of JSON Lines in UTF-8. None for other files, and if a record may exceed the limit."""
+    if formats.reader(path) is not json_values.read or reading.encoding is not None:
+        return None
+    with compressed.opened(path) as file:
+        first = file.readline(json_values.MOST).strip()
+        if not first.endswith(b"}") or b"{" not in first[:4] or not file.read(64).lstrip().startswith(b"{"):
+            return None
+    starts = list(_record_starts(unpacking.decompressed(path), reading.part_bytes))
+    return starts if all(stop - start <= json_values.MOST for start, stop in pairwise(starts)) else None
+
+
+def _record_starts(path: Path, distance: int) -> Iterator[int]:
+    """The starts of lines that begin a record and are about `distance` apart, and the file's size."""
     size = path.stat().st_size
     at = 0
     with path.open("rb") as file:
         while at < size:
             yield at
             file.seek(at + distance)
-            file.readline()
-            at = file.tell() if size - file.tell() > distance // 2 else size
+            at = _next_record(file)
+            at = at if size - at > distance // 2 else size
     yield size
 
 
-def _records_in_lines(path: Path, start: int, stop: int) -> Iterator[Mapping[str, Any]]:
-    decode = json.JSONDecoder(strict=False).decode
-    for number, line in enumerate(unpacking.read_range(path, start, stop).split(b"\n"), 1):
-        if not line or line.isspace():
-            continue
-        try:
-            record = decode(line.removeprefix(codecs.BOM_UTF8).decode(errors="replace"))
-        except ValueError, RecursionError:
-            record = None
-        if not isinstance(record, dict):
-            problem = f"{path.name}:{_lines_before(path, start) + number} is not a record in JSON"
-            hint = "is the file complete? Each record is written as {…}, on a line of its own"
-            raise UserError(problem, key="data.files", hint=hint)
-        yield record
+def _next_record(file: BinaryIO) -> int:
+    at = file.tell()
+    is_line_start = False
+    while (line := file.readline(json_values.CHUNK)) and not (is_line_start and line.startswith(b"{")):
+        at += len(line)
+        is_line_start = line.endswith(b"\n")
+    return at
 
 
-def _lines_before(path: Path, offset: int) -> int:
-    size = json_values.CHUNK
-    return sum(unpacking.read_range(path, at, min(at + size, offset)).count(b"\n") for at in range(0, offset, size))
+def _row_ranges(path: Path, reading: Reading) -> list[tuple[dict[str, Any], int]] | None:
+    """The places of a Parquet file's parts, each with its bytes of text; None if a row group is too large."""
+    fields, columns = _columns(path, path.stat().st_mtime_ns, reading.fields)
+    places = list[tuple[dict[str, Any], int]]()
+    with columnar.parquet_file(path) as file:
+        for group, (rows, stored) in enumerate(columnar.row_group_sizes(file.metadata, fields)):
+            unpacked = 0
+            for batch in columnar.batches_of(file, [group], columns):  # a text that repeats is stored once
+                unpacked += batch.nbytes
+                if max(stored, unpacked // 2) > LARGEST_GROUP_BYTES:
+                    return None
+            nbytes = max(stored, unpacked // 2)
+            count = max(1, min(rows, round(nbytes / reading.part_bytes)))
+            for start, stop in pairwise(rows * number // count for number in range(count + 1)):
+                places.append(({"group": group, "rows": [start, stop]}, math.ceil(nbytes / count)))
+    return places
 
 
-def _row_groups(path: Path, reading: Reading) -> list[tuple[int, int]] | None:
-    """The rows and the bytes of text of each row group; None if one is too large."""
-    with columnar.explained(path.name):
-        from pyarrow import parquet
-
-        with parquet.ParquetFile(path) as file:
-            sizes = columnar.row_group_sizes(file.metadata, _fields(file.schema_arrow.names, reading.fields, path.name))
-    return sizes if all(nbytes <= LARGEST_GROUP_BYTES for _, nbytes in sizes) else None
+@lru_cache(maxsize=4096)
+def _columns(path: Path, version: int, given: tuple[str, ...] | None) -> tuple[list[str], list[str]]:
+    """The usual fields of a Parquet file, and all columns that must be read."""
+    reading = Reading(fields=given)
+    fields = _fields(_entries(path, reading), path, reading)
+    with columnar.parquet_file(path) as file:
+        return fields, [name for name in file.schema_arrow.names if is_needed(name, fields, exact=bool(given))]
 
 
 @lru_cache(maxsize=1)
-def _table(path: Path, version: int, group: int, given: tuple[str, ...] | None) -> Any:
-    """The fields of a row group. The last one is kept, because the survey reads its parts one after the other."""
-    with columnar.explained(path.name):
-        from pyarrow import parquet
-
-        with parquet.ParquetFile(path) as file:
-            names = file.schema_arrow.names
-            fields = [field for field in _fields(names, given, path.name) if field in names]
-            return file.read_row_group(group, fields, use_threads=False)
+def _table(path: Path, version: int, given: tuple[str, ...] | None, group: int) -> tuple[Any, int]:
+    """A row group, and the number of rows before it. It is kept, because the survey reads its parts in a row."""
+    _, columns = _columns(path, version, given)
+    with columnar.parquet_file(path) as file:
+        rows_before = sum(file.metadata.row_group(number).num_rows for number in range(group))
+        return file.read_row_group(group, columns, use_threads=False), rows_before

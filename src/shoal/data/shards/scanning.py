@@ -12,10 +12,13 @@ from numpy.typing import NDArray
 
 from shoal.data import formats, token_arrays
 from shoal.data.accounting import Place
+from shoal.data.decoding import Losses, UndecodableError
+from shoal.data.record_texts import Dropped
 from shoal.data.shards import readers
-from shoal.data.shards.parts import Content, Part, Reading, digest_of, hash_of
-from shoal.data.shards.readers import UnusableFileError, character_start
+from shoal.data.shards.parts import Content, Part, Reading, digest_of, fingerprint, hash_of
+from shoal.data.shards.readers import UnusableFileError
 from shoal.data.splits import Splits
+from shoal.data.tokenizer import character_start
 from shoal.utils import progress
 
 NOT_RECORDS = "not a file of records"
@@ -34,6 +37,7 @@ class Scanned:
         bytes: of its text, or the number of its ready ids.
         documents: those that are not empty.
         excerpts: each with its lead.
+        prints: the `fingerprint` and the length of each of those documents; None for a remote part.
     """
 
     part: Part
@@ -41,6 +45,7 @@ class Scanned:
     documents: int = 0
     has_ids: bool = False
     excerpts: Sequence[tuple[str, str]] = ()
+    prints: NDArray[np.int64] | None = None
 
     def divided(self, tail: float) -> tuple[Scanned, Scanned]:
         """The part without the share `tail` at its end, and that end."""
@@ -71,18 +76,20 @@ class Scanner:
         scanned = list[Scanned]()
         seen = set[str]() if held_out else self._trained
         kind = self._kind_of_validation(paths) if held_out else self._reading
+        losses = Losses(self.accounting)
         with progress.activity("reading the text") as show:
             for path in paths:
                 size = path.stat().st_size
                 found = list[Scanned]()
                 done_bytes = 0
-                for each in self._parts_of(path, kind):
+                for each in self._parts_of(path, kind, losses):
                     found.append(each)
                     done_bytes = min(size, done_bytes + each.part.bytes)
                     show(f"reading the text: {100 * (self._done_bytes + done_bytes) // max(1, self._total_bytes)} %")
                 self._done_bytes += size
                 if found and self._is_new(path, found, seen, held_out=held_out):
                     scanned += found
+        losses.check()
         return scanned
 
     def _kind_of_validation(self, paths: Sequence[Path]) -> Reading:
@@ -102,25 +109,29 @@ class Scanner:
         self.accounting.keep(place, held_out=held_out, count=count)
         if held_out and digest in self._trained:
             self.accounting.note(place, "in both the validation and the training data")
-        if found[0].part.place.get("damaged"):
-            self.accounting.note(place, "UTF-8 with damaged characters")
         return True
 
-    def _parts_of(self, path: Path, kind: Reading) -> Iterator[Scanned]:
+    def _parts_of(self, path: Path, kind: Reading, losses: Losses) -> Iterator[Scanned]:
         reader = readers.reader_for(str(path), kind, remote=False)
         if reader is None:
             self.accounting.skip(self._splits.name(path), NOT_RECORDS)
             return
+        name = self._splits.name(path)
+        records_before = losses.records
         try:
             for part in reader.parts(str(path), self._reading):
                 documents = list(reader.read(part, self._reading))
                 filled = [document for document in documents if len(document)]
-                if self._reading.records and len(filled) < len(documents):
-                    self.accounting.drop(Place(self._splits.name(path)), "no text", len(documents) - len(filled))
+                for number, document in enumerate(documents, losses.records - records_before + 1):
+                    if isinstance(document, Dropped) and document.error:
+                        losses.drop_record(Place(name, number), document.error)
+                    elif isinstance(document, Dropped):
+                        self.accounting.drop(Place(name, number), document.reason)
+                losses.records += len(documents)
                 ids = [document for document in filled if not isinstance(document, bytes)]
                 if ids:
                     part = part.model_copy(update={"opens": False, "closes": False})
-                    self._note_ids(self._splits.name(path), np.concatenate(ids))
+                    self._note_ids(name, np.concatenate(ids))
                 if filled:
                     yield Scanned(
                         part=part.model_copy(update={"digest": digest_of(documents)}),
@@ -128,9 +139,14 @@ class Scanner:
                         documents=len(filled),
                         has_ids=bool(ids),
                         excerpts=self._excerpts(filled),
+                        prints=np.array([(fingerprint(document), len(document)) for document in filled], np.int64),
                     )
         except UnusableFileError as reason:
-            self.accounting.drop(Place(self._splits.name(path)), str(reason))
+            self.accounting.drop(Place(name), str(reason))
+            return
+        except UndecodableError as error:
+            losses.drop_file(name, path.stat().st_size, error)
+        losses.nbytes += path.stat().st_size
 
     def _note_ids(self, file: str, ids: NDArray[Any]) -> None:
         smallest, largest = self.id_ranges.get(file, (0, 0))
