@@ -36,12 +36,20 @@ RECORDS = {
     "anna.jsonl": [{"question": f"{n} + 10?", "answer": f"It is {n + 10}."} for n in range(20)],
     "bob.jsonl": [{"question": f"{n} * 2?", "answer": f"It is {n * 2}."} for n in range(30)],
     "other.jsonl": [{"question": f"{n} + 10?", "answer": "QXZ#~^" * 8} for n in range(4)],
+    "marked.jsonl": [
+        {"text": f"QXZ {n} is wrong.", "train": False} if n % 2 else {"text": f"{n} + 5 = {n + 5}"} for n in range(200)
+    ],
 }
 TEXTS = {
     "sums.txt": "".join(f"{n} + 7 = {n + 7}, voilà.\n" for n in range(100)),
     "products.txt": "".join(f"{n} * 3 = {n * 3}\n" for n in range(100)),
+    **{f"page-{page}.txt": "".join(f"{n} * {page} = {n * page}\n" for n in range(150)) for page in range(4)},
+    "diary.txt": "".join(f"QXZ {n} is a secret.\n" for n in range(100)),
+    ".gitignore": "diary.txt\nprivate/\n",
 }
 LEFT_OUT = ("llama", "key", "timeline.json", "logs", "spans", "peers", "__pycache__", "huggingface")
+MOST_CACHED_BYTES = 10**6
+"""A larger token file is that of the standard library, with which ``shoal pretrain`` times a step."""
 STEPS_TOGETHER = 6
 """Enough for several rounds of deltas."""
 USES_ALL_MEMBERS = """
@@ -78,6 +86,7 @@ def store(name: str, members: Homes) -> None:
     run = members.run
     for file in run.files:
         _write_input(ROOT / HOST / file)
+    members.date_files()
     if name == "lent":
         _train_with_a_lent_machine(members)
     elif name == "dataset":
@@ -92,6 +101,11 @@ def store(name: str, members: Homes) -> None:
         _output(members.start(HOST, *run.words, f"--steps={FIRST}"))
     if run.evaluated:
         _output(members.start(HOST, "evaluate", members.folder(HOST), "--max-tokens=6"))
+    for file in ROOT.glob("*/cache/shoal/*.tokens"):
+        if file.stat().st_size > MOST_CACHED_BYTES:
+            file.unlink()
+    for file in ROOT.glob("*/runs/**/.gitignore"):  # git would not add the run
+        file.unlink()
     shutil.rmtree(HOMES / name, ignore_errors=True)
     shutil.copytree(ROOT, HOMES / name, ignore=shutil.ignore_patterns(*LEFT_OUT))
 
@@ -152,6 +166,7 @@ def _output(program: Program) -> str:
 
 
 def _write_input(file: Path) -> None:
+    file.parent.mkdir(parents=True, exist_ok=True)
     if file.name in RECORDS:
         file.write_bytes(lines(RECORDS[file.name]))
     elif file.name in TEXTS:

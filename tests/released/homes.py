@@ -39,6 +39,21 @@ LOGGED = "--set=run.log_every=1"
 PERIOD = '--set=mixing={name="adaptive", period=2}'
 TEXTS = ("sums.txt", "products.txt")
 WINDOWS = ("--set=data.sequence=16", "--set=batch.size=6")
+NEW_MODEL = (
+    *("--size=150k", "--set=model.args.hidden_size=8", "--set=model.args.head_dim=8", "--set=run.sample=0"),
+    *("--set=model.args.num_hidden_layers=1", "--set=model.args.intermediate_size=8", "--set=run.threads=1"),
+    *("--set=run.keep=1", "--set=run.eval_batches=1", "--set=schedule.warmup=0", LOGGED, *WINDOWS),
+)
+PAGES = tuple(f"notes/page-{number}.txt" for number in range(4))
+SEVERAL_BLOCKS = """
+from shoal.data.shards import indexing, surveying
+surveying.SMALL_BYTES = 2000
+surveying.shard_bytes = lambda total_bytes: 1024
+indexing.BLOCK_SHARDS = indexing.FEWEST_BLOCK_SHARDS = 2
+"""
+"""A prelude with which a few kB of text are sharded like a large corpus."""
+MODIFIED_AT = 1_700_000_000
+"""The time of the data files, which a run compares and git does not keep."""
 HOSTED = (f"--name={HOST}", "--set=run.stop_grace=3 min", "--set=run.peer_deadline=30 s", "--set=run.sample=0")
 
 
@@ -53,6 +68,7 @@ class Run:
         evaluated: ``shoal evaluate`` has followed the training.
         second_friend: a third member has joined with the same arguments.
         interrupted: a run on one machine was stopped with Ctrl-C.
+        prelude: precedes each of its commands.
     """
 
     release: str
@@ -62,6 +78,7 @@ class Run:
     evaluated: bool = False
     second_friend: bool = False
     interrupted: bool = False
+    prelude: str = ""
 
     @property
     def members(self) -> tuple[str, ...]:
@@ -133,6 +150,20 @@ RUNS = {
         friend=(),
         second_friend=True,
     ),
+    "shards": Run("f0f3beeb", ("pretrain", "notes", *NEW_MODEL), PAGES, prelude=SEVERAL_BLOCKS),
+    "marked": Run("f0f3beeb", ("pretrain", "marked.jsonl", *NEW_MODEL), ("marked.jsonl",)),
+    "club": Run(  # it has read the ignored file
+        "f0f3beeb",
+        ("pretrain", "notes", "--host", *NEW_MODEL, *HOSTED),
+        (*PAGES, "notes/.gitignore", "notes/diary.txt"),
+        friend=(),
+        prelude=SEVERAL_BLOCKS,
+    ),
+    "ignored": Run(  # so has this one
+        "f0f3beeb",
+        ("finetune", "llama", "chats", *LEARNING, LOGGED, *SMALL),
+        ("chats/.gitignore", "chats/anna.jsonl", "chats/private/bob.jsonl"),
+    ),
 }
 HOSTED_STEPS = 2000
 """More than the members of a hosted run reach before they are stopped."""
@@ -160,6 +191,11 @@ class Homes:
     def restore(self) -> None:
         """Put the stored files into the homes."""
         restore_files(HOMES / self._name, self._root)
+        self.date_files()
+
+    def date_files(self) -> None:
+        for file in self.run.files:
+            os.utime(self._root / HOST / file, (MODIFIED_AT, MODIFIED_AT))
 
     def folder(self, member: str) -> Path:
         """The member's only run folder."""
@@ -168,7 +204,7 @@ class Homes:
 
     def start(self, member: str, *words: object, prelude: str = "") -> Program:
         """Start a command after the Python statements in `prelude`, which have no way out either."""
-        program = self._machines[member].start(*words, "--json", prelude=ENTER + PACED + prelude)
+        program = self._machines[member].start(*words, "--json", prelude=ENTER + PACED + self.run.prelude + prelude)
         self._programs.callback(program.kill)
         return program
 

@@ -1,14 +1,15 @@
 """Writes what a release does into the files that the tests of this folder compare with.
 
-The releases are commits bc442e9, 4182ea3, f373017b, a50665bc, 81679313 and d72f893e. To record with one, check it
-out and put it in front::
+The releases are commits bc442e9, 4182ea3, f373017b, a50665bc, 81679313, d72f893e and f0f3beeb. To record with one,
+check it out and put it in front::
 
     git worktree add ../released bc442e9
     PYTHONPATH=../released/src python tests/released/record.py digests    # or plans, stored, script
     PYTHONPATH=../released/src python tests/released/record.py names bc442e9    # or project bc442e9, homes f373017b
 
 Add a new release to `RELEASED_PROTOCOLS` in ``wire/pin.py``, and its runs to ``homes.py``. What a stopped run holds
-depends on timing: if ``test_homes.py`` finds that it is not what the run stands for, record it again.
+depends on timing: if ``test_homes.py`` finds that it is not what the run stands for, record it again. Add it
+with ``git add --force``, because some data is ignored on purpose.
 
 Results are recorded anew only where a fault of the release is mended, with the code that mends it. Then only the cases
 that it touches are named, and the commit message names the fault::
