@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import threading
+import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -12,10 +13,12 @@ from typing import Any
 import pytest
 
 from sharded import shrink, write_texts
+from shoal.core.state.checkpoint import committed
 from shoal.data.shards import indexing
 from shoal.data.shards.corpus import BlockWindows
 from shoal.data.shards.index import GROUP_BLOCKS
 from shoal.errors import Notice
+from shoal.runtime.loop.epoch_loop import Training
 from shoal.utils.cache import disk_bytes
 from task_jobs import write_job
 
@@ -109,3 +112,32 @@ def test_a_run_without_its_text_is_exported_but_not_resumed(shoal: Shoal) -> Non
     assert ".txt is missing, and the run needs text from it" in refused.err and len(refused.err.splitlines()) == 1
     Path("elsewhere").rename("text")
     final_loss(shoal, "simulate", RUN, "--resume", "--steps", STEPS)
+
+
+@pytest.mark.parametrize("mixing", ["all-reduce", "local-sgd"])
+def test_a_file_that_is_edited_during_a_run_stops_it_with_a_checkpoint(
+    shoal: Shoal, monkeypatch: pytest.MonkeyPatch, mixing: str
+) -> None:
+    command = ("simulate", "job.toml", "--workers", 2, "--set", f"mixing.name={mixing}")
+    texts = {path: path.read_bytes() for path in Path("text").iterdir()}
+    begin = Training.begin
+
+    async def edit_and_begin(training: Training) -> None:
+        for path, text in texts.items():
+            path.write_bytes(b"a new line\n" + text)
+        await begin(training)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Training, "begin", edit_and_begin)
+        ran = shoal(*command, "--json")
+    summary = json.loads(ran.out.splitlines()[-1])
+    assert (ran.status, summary["status"]) == (2, "failed")
+    assert ".txt has changed since the run began" in summary["failures"][0]["text"]
+    assert summary["step"] > 0
+    assert committed(Path(RUN, "checkpoints")) == [summary["step"]]
+
+    if mixing == "all-reduce":
+        for path, text in texts.items():
+            path.write_bytes(text)
+        with warnings.catch_warnings(action="ignore", category=Notice):
+            assert final_loss(shoal, *command, "--resume") == final_loss(shoal, *command, "--set", "name=whole")

@@ -166,6 +166,17 @@ def test_a_host_that_cannot_read_the_corpus_for_a_while_waits_and_goes_on() -> N
     assert sorted(club.surviving) == list(range(index.windows))
 
 
+class EditedFiles(Hub):
+    def lasting_failure(self, shard: int) -> UserError:
+        return UserError("a file has changed")
+
+
+def test_a_host_whose_files_have_changed_stops_instead_of_waiting() -> None:
+    club = clubs.play(INDEX, 2, faults=BOTH_ARRIVE[:1], caches={HOST: EditedFiles(INDEX, failures=math.inf)})
+
+    assert str(club.results[HOST]) == "a file has changed"
+
+
 class Stalling(VirtualShardCache):
     """Cannot store the second block that it is sent, the first few times."""
 

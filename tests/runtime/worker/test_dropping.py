@@ -3,6 +3,7 @@
 import math
 from collections import defaultdict
 from random import Random
+from unittest import mock
 
 import pytest
 import torch
@@ -10,8 +11,10 @@ from torch import nn
 
 from runtime.worlds.clusters import flat
 from shoal.core.state import checkpoint, merge
+from shoal.data.text import Windows
 from shoal.planners import planning
 from shoal.runtime.loop import dropping
+from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.worker import RunFolder, work
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
@@ -105,6 +108,30 @@ def test_the_resumed_run_equals_an_uninterrupted_one(make_job, tmp_path, kind):
         torch.testing.assert_close(merge.merged(resumed), merge.merged(expected), rtol=0, atol=0)
         assert resumed.meta["best"] == expected.meta["best"]
     assert drops
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_held_out"), [*((kind, False) for kind in KINDS), ("alone", True), ("replicas", True)]
+)
+def test_a_dataset_that_fails_costs_no_finished_step(make_job, tmp_path, monkeypatch, kind, is_held_out):
+    """Of several workers, only the last one fails: in the last step, or in the evaluation before it."""
+    workers = Workers(make_job, *KINDS[kind])
+    inputs = Pipeline.inputs
+    done = defaultdict(int)
+
+    def failing_inputs(pipeline, stage, samples, t, m, *, train=True):
+        me = pipeline.world.me
+        done[me] = t + is_held_out if train else done[me]
+        with monkeypatch.context() as patch:
+            if (me, done[me], train) == (workers.plan.peers[-1], STEPS - 1, not is_held_out):
+                patch.setattr(Windows, "batch", mock.Mock(side_effect=OSError("the drive has gone")))
+            return inputs(pipeline, stage, samples, t, m, train=train)
+
+    monkeypatch.setattr(Pipeline, "inputs", failing_inputs)
+    workers.job = workers.job.with_values({"run.keep_best": False})
+    with pytest.raises(OSError, match="the drive has gone"):
+        workers.run(tmp_path)
+    assert checkpoint.committed(tmp_path / "checkpoints") == [STEPS - 1]
 
 
 def test_a_dropped_evaluation_is_repeated_for_the_best_checkpoint(make_job, tmp_path):

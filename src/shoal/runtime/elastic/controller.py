@@ -309,6 +309,8 @@ class Controller[HeldT, OrderT](Membership):
             if world.now() > deadline:
                 problem = f"waited {MEMBERS_WAIT_S / 3600:g} hours for more members: {self._lacking}"
                 raise UserError(problem, hint="continue with --resume when more members are ready")
+            if self._lacking and self._supply is not None and (error := self._supply.lasting_failure()):
+                self._history.record_error(error)
             self._poll()
             return self._run_options.should_stop() and len(world.peers) == 1
 

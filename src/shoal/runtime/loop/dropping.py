@@ -1,5 +1,6 @@
 """Drops a long step or evaluation of a worker that is asked to stop, so that it can save at once. A very long step is
-also dropped if its only worker keeps other members waiting, or if the host ends the run.
+also dropped if its only worker keeps other members waiting, or if the host ends the run. So is any work whose
+samples cannot be read.
 
 No update begins before the `Gate` has the gradients of all buckets. A worker that still lacks one can therefore give up
 its step, and if the replicas are equal, no other worker can complete that step either. It tells them, and they give it
@@ -23,6 +24,8 @@ from shoal.core.world import Tag, World, only_bytes
 from shoal.errors import PeerError
 from shoal.mixing.capabilities import Lagging
 from shoal.runtime.loop.epoch import RunOptions
+from shoal.runtime.loop.history import History
+from shoal.runtime.step.compute import is_data_failure
 from shoal.runtime.step.setup import Parts
 from shoal.utils.tensors import fill
 
@@ -49,8 +52,16 @@ class Dropping:
     """
 
     def __init__(
-        self, world: World, parts: Parts, run_options: RunOptions, *, leaves_alone: bool, is_alone: bool
+        self,
+        world: World,
+        parts: Parts,
+        run_options: RunOptions,
+        history: History,
+        *,
+        leaves_alone: bool,
+        is_alone: bool,
     ) -> None:
+        self._history = history
         self._world = world
         self._parts = parts
         self._should_stop = run_options.should_stop
@@ -146,6 +157,10 @@ class Dropping:
             except asyncio.CancelledError:
                 if not is_dropped or task.uncancel():
                     raise
+            except Exception as error:
+                if not is_data_failure(error) or t == self._history.first:
+                    raise
+                self._history.record_error(error)
             finally:
                 watcher.cancel()
         world.event("dropped", step=t)

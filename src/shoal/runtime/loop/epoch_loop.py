@@ -108,7 +108,12 @@ class Training:
     def _new_dropping(self) -> Dropping:
         leaves_alone = self.world.open and self.epoch.keeps_parts
         return Dropping(
-            self.world, self.parts, self.run_options, leaves_alone=leaves_alone, is_alone=self.epoch.is_alone
+            self.world,
+            self.parts,
+            self.run_options,
+            self.history,
+            leaves_alone=leaves_alone,
+            is_alone=self.epoch.is_alone,
         )
 
     @property

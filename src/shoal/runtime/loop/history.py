@@ -132,6 +132,8 @@ class History:
         self.save_problem = ""
         """Why the newest checkpoint has failed, if it has."""
         self.save_was_interrupted = False
+        self.error: Exception | None = None
+        """A failure that is not the model's own. The worker stops as for Ctrl-C, and then raises it."""
         self.code_owners: tuple[Peer, ...] = ()
         """The present members that run `RunOptions.shared_code`."""
         self.attendance = Attendance()
@@ -164,6 +166,9 @@ class History:
         self.outdate_evaluation()
         self.outdate_checkpoint()
         self.interval.reopen()
+
+    def record_error(self, error: Exception) -> None:
+        self.error = self.error or error
 
     def record_ending(self, host: Peer, unreached: Sequence[Peer]) -> None:
         self.ended_by = host

@@ -5,6 +5,8 @@ which phase follows.
 
 A run with fixed membership has a single epoch, and a failure ends it. In an elastic run the failure of a member ends
 only the `World.attempt`; the survivors agree on the new membership and enter the next epoch.
+
+A worker that cannot read its data first saves the steps that are done.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.served_model import served_model
 from shoal.runtime.loop.step_reports import start_fields
 from shoal.runtime.loop.stopping import Stopping
+from shoal.runtime.step.compute import is_data_failure
 from shoal.runtime.step.setup import Parts
 from shoal.utils.system import quoted
 
@@ -76,11 +79,30 @@ class Run:
         except PeerError as error:
             self._interrupt_chat(error)
             raise
+        except Exception as error:
+            if is_data_failure(error):
+                await self._save_without_others()
+            raise
         finally:
             if self._stopping is not None:
                 self._stopping.cancel()
         self._refuse_unsaved(outcome)
+        if self._history.error is not None:
+            raise self._history.error
         return replace(outcome, missing=self._history.attendance.missing(outcome.step))
+
+    async def _save_without_others(self) -> None:
+        """Save after a failure on which the workers cannot agree, if this one has all of the training state."""
+        training = self._training
+        if training is None or self._history.done == self._history.first or self._last_round_interrupted:
+            return
+        traits = training.parts.mixing.traits
+        is_complete = training.parts.trainer.holds_whole_model and not (traits.shards or traits.gathers)
+        # Workers with separate disks may all need the checkpoint before this one.
+        is_spare = self._world.open or (traits.replicas_equal and self._job.run.keep > 1)
+        if training.epoch.is_alone or (is_complete and is_spare):
+            with suppress(PeerError):
+                await training.save_alone()
 
     def _refuse_unsaved(self, outcome: Outcome) -> None:
         """Fail if this member's last checkpoint has. That is left until the others no longer need this member."""

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from shoal.data.shards import Index
+from shoal.errors import UserError
 
 
 class ShardCache(Protocol):
@@ -28,6 +29,10 @@ class ShardCache(Protocol):
 
     def failure(self, shard: int) -> str:
         """Why the last attempt to make `shard` has failed; empty if none has."""
+        ...
+
+    def lasting_failure(self, shard: int) -> UserError | None:
+        """The error of that attempt, if only the user can remove its cause."""
         ...
 
     def read(self, shard: int) -> bytes:

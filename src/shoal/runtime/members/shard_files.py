@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from shoal.core import loading
-from shoal.data.shards import Index, ShardedCorpus, Store
+from shoal.data.shards import Index, MissingShardError, ShardedCorpus, Store
 from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.runtime.members import cache_space
@@ -88,6 +88,13 @@ class ShardFiles:
     def failure(self, shard: int) -> str:
         error = self._store.failure(shard)
         return "" if error is None else str(error) or type(error).__name__
+
+    def lasting_failure(self, shard: int) -> UserError | None:
+        """A file has changed or gone, or has too much text that cannot be decoded. A network or a disk may recover."""
+        error = self._store.failure(shard)
+        if isinstance(error, MissingShardError) or (isinstance(error, UserError) and error.key == "data.encoding"):
+            return error
+        return None
 
     def read(self, shard: int) -> bytes:
         return self._store.path(shard).read_bytes()

@@ -19,6 +19,8 @@ from shoal.job import Job
 from shoal.utils.gpu import autocast, precision_on
 from shoal.utils.kernels import rounded_rows
 
+_WHILE_FETCHING = "while reading a batch of the data"
+
 
 class MadeBatch(list[int]):
     """The samples of a micro-batch, with the tensors that the task has made for them."""
@@ -53,16 +55,25 @@ def fetch(
     """
     source = loaded.corpus.train if train else loaded.corpus.held_out
     dtype = DTYPES[job.run.precision]
-    if isinstance(samples, MadeBatch):
-        batch = samples.tensors
-    elif tight and (packed := dynamically_packed(source)) is not None:
-        least = rounded_rows(device, sum(packed.lengths(samples))) if rounded else 0
-        batch = packed.joined_batch(samples, row, least)
-    elif tight:
-        batch = loaded.task.optimised(getattr(source, "tight_batch", source.batch)(samples))
-    else:
-        batch = source.batch(samples)
+    try:
+        if isinstance(samples, MadeBatch):
+            batch = samples.tensors
+        elif tight and (packed := dynamically_packed(source)) is not None:
+            least = rounded_rows(device, sum(packed.lengths(samples))) if rounded else 0
+            batch = packed.joined_batch(samples, row, least)
+        elif tight:
+            batch = loaded.task.optimised(getattr(source, "tight_batch", source.batch)(samples))
+        else:
+            batch = source.batch(samples)
+    except Exception as error:
+        error.add_note(_WHILE_FETCHING)
+        raise
     return tuple(t.to(device=device, dtype=dtype if t.is_floating_point() else t.dtype) for t in batch)
+
+
+def is_data_failure(error: Exception) -> bool:
+    """Whether a dataset has raised `error` in `fetch`, so that the model and its optimizer are intact."""
+    return _WHILE_FETCHING in getattr(error, "__notes__", ())
 
 
 def precision(job: Job, device: torch.device, *, graph: bool = False) -> AbstractContextManager[object]:

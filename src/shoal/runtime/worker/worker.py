@@ -135,7 +135,8 @@ async def work(
     history = History(world, job)
 
     def is_stopped() -> bool:
-        return should_stop() or (history.lifecycle.phase in (Phase.SERVING, Phase.STAYING) and ends_run())
+        has_finished = history.lifecycle.phase in (Phase.SERVING, Phase.STAYING)
+        return should_stop() or history.error is not None or (has_finished and ends_run())
 
     run_options = RunOptions(
         executor=select_executor,

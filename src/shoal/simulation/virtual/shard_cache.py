@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 
 from shoal.data.shards import Index
+from shoal.errors import UserError
 
 
 class VirtualShardCache:
@@ -30,6 +31,9 @@ class VirtualShardCache:
 
     def failure(self, shard: int) -> str:
         return ""
+
+    def lasting_failure(self, shard: int) -> UserError | None:
+        return None
 
     def read(self, shard: int) -> bytes:
         return str(shard).encode().ljust(self.index.shard_bytes(shard))

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from shoal.core.world import World
+from shoal.errors import UserError
 from shoal.runtime.elastic.reports import Stock
 from shoal.runtime.elastic.transfers import DISK
 from shoal.runtime.loop.shard_cache import ShardCache
@@ -43,6 +44,11 @@ class Holdings:
     @property
     def is_origin(self) -> bool:
         return self._cache.is_origin and self._failed_shard is None
+
+    @property
+    def lasting_failure(self) -> UserError | None:
+        """Why this member is no longer an origin, if only its user can change that."""
+        return None if self._failed_shard is None else self._cache.lasting_failure(self._failed_shard)
 
     def stock(self, waited_at: int | None) -> Stock:
         blocks = tuple(sorted(self.blocks))

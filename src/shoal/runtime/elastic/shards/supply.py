@@ -13,7 +13,7 @@ from typing import Any
 from shoal.core.world import Peer, Task, World
 from shoal.data import Drawn
 from shoal.data.block_leases import BlockOrder, blocks_for_step
-from shoal.errors import BadMessage, PeerLost
+from shoal.errors import BadMessage, PeerLost, UserError
 from shoal.job import Job
 from shoal.runtime.elastic.decision import Decision, Role
 from shoal.runtime.elastic.monitor import Monitor
@@ -279,6 +279,14 @@ class Supply:
             amount = size(self.order.bytes_of(lacking))
             need = f"the others need this machine until they have {amount} more of the corpus"
             self._note(f"{need}; a single friend gets that by about the middle of the run" if lacking else INDEPENDENT)
+
+    def lasting_failure(self) -> UserError | None:
+        """The error to stop with, if this member has lost its corpus and the others lack some of the rest."""
+        distribution = self._distribution
+        if distribution is None:
+            return None
+        is_stuck = any(not distribution.fallbacks(block) for block in distribution.needed(self._step))
+        return self._holdings.lasting_failure if is_stuck else None
 
     def warn_if_leaving(self) -> None:
         """Tell a host that is asked to stop what that means for the others."""
