@@ -17,6 +17,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from shoal.utils.heap import build_data_bytes
+
 INTERVAL_S = 0.02
 """Sampling interval. `Process.resident` is exact; the other peaks can miss a shorter spike."""
 SEARCH_EVERY = 10
@@ -83,14 +85,15 @@ def run(
 
     Args:
         env: added to this process's environment.
-        cap: bytes of private memory (``RLIMIT_DATA``) that each process may have.
+        cap: bytes of private memory (``RLIMIT_DATA``) that each process may have, beside a GPU's libraries.
         interval_s: between samples. The default takes about a twentieth of a core.
         show: called with each line as it arrives.
     """
 
     def limit() -> None:
         if cap is not None:
-            resource.setrlimit(resource.RLIMIT_DATA, (int(cap), int(cap)))
+            nbytes = int(cap + build_data_bytes())
+            resource.setrlimit(resource.RLIMIT_DATA, (nbytes, nbytes))
 
     result, start = Measured(), time.monotonic()
     child = subprocess.Popen(

@@ -39,6 +39,7 @@ from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.worker.worker import assemble
 from shoal.runtime.worlds.process import run_process
+from shoal.utils.heap import build_data_bytes
 from shoal.utils.trace import Span, Trace
 
 JOB = """
@@ -132,6 +133,7 @@ def fits(folder: str, settings: Sequence[str], micro: int, limit: int) -> bool:
 
 def try_it(job: Job, plan: str, limit: int) -> None:
     torch.set_num_threads(1)
+    limit += int(build_data_bytes())
     resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
 
     async def program(world: World) -> None:

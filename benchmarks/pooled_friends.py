@@ -18,6 +18,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).parents[1] / "tests"))
 import friends  # pyright: ignore[reportMissingImports]
+from shoal.utils.heap import build_data_bytes
 
 JOB = """
 name = "pooled"
@@ -46,7 +47,9 @@ def main() -> None:
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-360M-Instruct")
     parser.add_argument("--steps", type=int, default=20)
     parser.add_argument("--sequence", type=int, default=96)
-    parser.add_argument("--kilobytes", type=int, default=976_562, help="ulimit -d of each process")
+    parser.add_argument(
+        "--kilobytes", type=int, default=int(1e9 + build_data_bytes()) // 1024, help="ulimit -d of each process"
+    )
     parser.add_argument("--bandwidth", default="200 Mbps")
     parser.add_argument("--silence", type=float, default=10.0, help="seconds after which a member counts as failed")
     parser.add_argument("--keep", type=Path, help="work in this new folder, and keep it")

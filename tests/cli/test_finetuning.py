@@ -20,7 +20,9 @@ EXAMPLE = Path(__file__).parent.parent.parent / "examples" / "finetune"
 CAPPED = """
 import resource
 from shoal.cli.main import main
-resource.setrlimit(resource.RLIMIT_DATA, (10**9, 10**9))
+from shoal.utils.heap import build_data_bytes
+limit = int(1e9 + build_data_bytes())
+resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
 main()
 """
 SHORT = ("batch.size=1", "run.log_every=1", "run.eval_batches=1", 'compress.name="none"')
@@ -28,7 +30,7 @@ FIXED = ('run.precision="float32"', 'schedule={name="constant"}', "run.threads=1
 
 
 def shoal(folder: Path, *words: str) -> str:
-    """Run a command, each of whose processes may allocate 1 GB."""
+    """Run a command, each of whose processes may allocate 1 GB beside a GPU's libraries."""
     done = forks.run([sys.executable, "-c", CAPPED, *words], cwd=folder, timeout=600)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

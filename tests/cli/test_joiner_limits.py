@@ -25,6 +25,7 @@ from offline import CLONE_NEWNET
 from pacing import Gate
 from shoal.data.tokenizer import save_bytes
 from shoal.runtime.processes.logs import read_events
+from shoal.utils.heap import build_data_bytes
 from shoal.utils.installation import install_command
 
 pytestmark = pytest.mark.system
@@ -41,6 +42,7 @@ def join(machine: Machine, invitation: str, prelude: str) -> Program:
 
 
 def data_limit(nbytes: float) -> str:
+    nbytes += build_data_bytes()
     return f"import resource; resource.setrlimit(resource.RLIMIT_DATA, ({int(nbytes)}, {int(nbytes)}))"
 
 

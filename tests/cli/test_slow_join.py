@@ -10,6 +10,7 @@ import friends
 import pacing
 from miniature import TEXT
 from shoal.core.plan import Plan
+from shoal.utils.heap import build_bytes
 from simulation.lab.conftest import own_labs
 
 pytestmark = pytest.mark.system
@@ -77,4 +78,4 @@ def test_a_slow_joiner_is_admitted_and_both_stay_within_planned_memory(
     assert [line["left"] for line in host.lines if line.get("kind") == "members"] == [[]]
     assert any(line.get("text", "").startswith("receiving the model") for line in guest.lines)
     plan = Plan.from_json((host.home / friends.RUN / "plan.json").read_text())
-    assert max(peaks) <= plan.costs.memory_bytes
+    assert max(peaks) <= plan.costs.memory_bytes + build_bytes()

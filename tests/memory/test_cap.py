@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import forks
+from shoal.utils.heap import build_data_bytes
 
 JOB = """
 name = "large"
@@ -40,7 +41,8 @@ print(rehearse(job, cluster, planning.plan(job, cluster)).or_raise().outcomes["w
 
 
 def train(folder: Path, memory: str, limit: int) -> subprocess.CompletedProcess[str]:
-    """``shoal train``, all of whose processes may allocate `limit` bytes; mapped files are not counted."""
+    """``shoal train``, all of whose processes may allocate `limit` bytes, beside mapped files and a GPU's libraries."""
+    limit += int(build_data_bytes())
     shoal = Path(sys.executable).parent / "shoal"
     command = [str(shoal), "train", "job.toml", "--workers", "1", "--set", f"memory.name={memory}"]
     return subprocess.run(

@@ -13,6 +13,7 @@ import torch
 from shoal import __main__ as entry_point
 from shoal.runtime.processes import session
 from shoal.utils import heap
+from shoal.utils.devices import torch_build
 
 PROGRAM = """
 import ctypes, sys, time
@@ -127,6 +128,7 @@ def test_a_program_restarts_once_with_its_arguments_and_input(
     assert done.stdout == "started\n" * starts + f"{expected} ['two words'] text\n"
 
 
+USABLE_BYTES = 1e9 - heap.RESERVED_BYTES - heap.build_data_bytes()
 LIMITED = """
 import os, resource, sys, threading
 from shoal.utils import heap
@@ -141,8 +143,8 @@ print(heap.usable_bytes(), os.environ.get("OPENBLAS_NUM_THREADS"), threading.sta
 @pytest.mark.parametrize(
     ("limit", "settings", "expected"),
     [
-        (10**9, {}, f"{1e9 - heap.RESERVED_BYTES} 1 {heap.STACK_BYTES}"),
-        (10**9, {"OPENBLAS_NUM_THREADS": "3"}, f"{1e9 - heap.RESERVED_BYTES} 3 {heap.STACK_BYTES}"),
+        (10**9, {}, f"{USABLE_BYTES} 1 {heap.STACK_BYTES}"),
+        (10**9, {"OPENBLAS_NUM_THREADS": "3"}, f"{USABLE_BYTES} 3 {heap.STACK_BYTES}"),
         (-1, {}, "inf None 0"),
     ],
     ids=["limited", "the user's threads stay", "unlimited"],
@@ -152,6 +154,11 @@ def test_reservations_shrink_only_under_a_data_limit(limit: int, settings: dict[
     command = [sys.executable, "-c", LIMITED, str(limit)]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=120)
     assert done.stdout.strip() == expected
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="measured on Linux")
+def test_a_gpu_build_is_recognised() -> None:
+    assert bool(heap.build_bytes()) == bool(heap.build_data_bytes()) == (torch_build() is not None)
 
 
 @pytest.mark.parametrize(("command", "restarts"), [("train", 1), ("plan", 1), ("peers", 0)])

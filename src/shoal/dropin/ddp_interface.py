@@ -28,6 +28,7 @@ ACCEPTED: Mapping[str, Any] = {
     "static_graph": False,
     "skip_all_reduce_unused_params": False,
     "batched_grad_copy": False,
+    "lazy_bucket_allocation": False,
 }
 """DDP's arguments, with the values that describe the wrapper's behaviour. They are also its attributes."""
 

@@ -13,6 +13,8 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +27,9 @@ GROWTH_BYTES = 12e6
 """Minimum growth between trims, so that a process whose tensors fill the budget does not trim constantly."""
 RESERVED_BYTES = 220e6
 """Thread stacks and BLAS buffers, which count against ``ulimit -d`` although little of them is ever touched."""
+GPU_BUILD_BYTES, GPU_BUILD_DATA_BYTES = 185e6, 630e6
+"""What importing torch's build for CUDA 13 takes beyond a CPU build, also without a GPU: private resident memory, and
+memory that counts against ``ulimit -d``. That build is the default on Linux."""
 MEMBER_BYTES = 110e6
 """Overhead of an elastic run's member beyond its planned memory: connections, downloads and the planner."""
 TRIMMED_MEMBER_BYTES = 45e6
@@ -41,6 +46,7 @@ MERGING_GLIBC = (2, 39)
 """From this version on, the remainders of an aligned block bypass the caches."""
 _STATM = Path("/proc/self/statm")
 _HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage")
+_GPU_LIBRARIES = ("libtorch_cuda.so", "libtorch_hip.so", "libtorch_xpu.so")
 _MAPPED_BYTES = 128 * 1024
 _THREAD_HEAP_BYTES = 64 << 20
 _RETAINING = {MMAP_MAX: 0, TOP_PAD: _THREAD_HEAP_BYTES}
@@ -199,4 +205,21 @@ def reserve_less() -> None:
 
 def usable_bytes() -> float:
     """The resident memory that a worker with a published model can have under ``ulimit -d``, if that is set."""
-    return max(1.0, system.limit("DATA") - RESERVED_BYTES)
+    return max(1.0, system.limit("DATA") - RESERVED_BYTES - build_data_bytes())
+
+
+def build_bytes() -> float:
+    """The memory that this machine's build of torch adds to a CPU worker's plan. Forked workers share it."""
+    return GPU_BUILD_BYTES if _has_gpu_build() else 0.0
+
+
+def build_data_bytes() -> float:
+    """What this machine's build of torch takes of each process's ``ulimit -d``, beyond a CPU build."""
+    return GPU_BUILD_DATA_BYTES if _has_gpu_build() else 0.0
+
+
+@cache
+def _has_gpu_build() -> bool:
+    """Whether torch loads a GPU's libraries on Linux. It is not imported to find out."""
+    origin = getattr(find_spec("torch"), "origin", None)
+    return origin is not None and any(Path(origin).with_name("lib").joinpath(name).exists() for name in _GPU_LIBRARIES)

@@ -27,8 +27,9 @@ from shoal.errors import ShoalError, UserError
 _INSTALLED = (
     Path(__file__).parents[1],
     *(Path(sysconfig.get_path(name)) for name in ("stdlib", "platstdlib", "purelib", "platlib")),
+    *(Path(folder) for folder in sys.path if Path(folder).name in ("site-packages", "dist-packages")),
 )
-"""The folders of Shoal, the standard library and installed packages."""
+"""The folders of Shoal, the standard library and installed packages, also those that the environment inherits."""
 
 
 def resolve(name: str, *, key: str, base: Path | None = None) -> Callable[..., Any]:

@@ -22,6 +22,19 @@ def total(cluster: Cluster) -> float:
     return sum(device.memory_bytes for device in cluster.devices)
 
 
+@pytest.fixture(autouse=True)
+def _cpu_build(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(heap, "_has_gpu_build", lambda: False)
+
+
+@pytest.mark.parametrize("less", [less_launcher, less_overhead])
+def test_a_gpu_build_counts_once_against_the_offers_of_cpus(less, monkeypatch: pytest.MonkeyPatch) -> None:
+    machines = (machine(1e9, workers=2), machine(1e9, kind="cuda"), machine(2e6))
+    before = [total(less(each)) for each in machines]
+    monkeypatch.setattr(heap, "_has_gpu_build", lambda: True)
+    assert [total(less(each)) for each in machines] == [before[0] - heap.GPU_BUILD_BYTES, *before[1:]]
+
+
 @pytest.mark.parametrize(
     ("kind", "memory", "left"),
     [

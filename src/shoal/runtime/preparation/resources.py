@@ -60,8 +60,8 @@ def joined_launcher_bytes(*, pretrained: bool) -> float:
 
 
 def less_launcher(cluster: Cluster, launcher_bytes: float = LAUNCHER_BYTES) -> Cluster:
-    """`cluster`, which is this machine, with the memory that its launcher leaves to each worker."""
-    share = launcher_bytes / len(cluster.devices)
+    """`cluster`, which is this machine, with what its launcher and its build of torch leave to each worker."""
+    share = (launcher_bytes + heap.build_bytes()) / len(cluster.devices)
     return _less(cluster, lambda device: share if _covers_launcher(device) else 0.0)
 
 
@@ -71,7 +71,7 @@ def less_overhead(cluster: Cluster, *, pretrained: bool = True, joined: bool = F
     Args:
         joined: see `joined_launcher_bytes`.
     """
-    shared_bytes = joined_launcher_bytes(pretrained=pretrained) if joined else LAUNCHER_BYTES
+    shared_bytes = heap.build_bytes() + (joined_launcher_bytes(pretrained=pretrained) if joined else LAUNCHER_BYTES)
 
     def overhead(device: Device) -> float:
         if _covers_launcher(device):

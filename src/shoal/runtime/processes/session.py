@@ -249,14 +249,18 @@ def within_plan(plan: Plan, peer: str, device: torch.device) -> AbstractContextM
     """Keeps the heap of a CPU worker within the memory that `plan` predicts for it."""
     load = plan.prediction.loads.get(peer) if plan.prediction is not None and plan.pipelined else None
     budget = plan.costs.memory_of(peer) if load is None else load.memory_bytes
-    return heap.within(budget, tight=has_tight_heap(plan, peer)) if device.type == "cpu" else nullcontext()
+    return _within(budget, device, tight=has_tight_heap(plan, peer))
 
 
 def within_offer(plan: Plan, offer_bytes: float, device: torch.device) -> AbstractContextManager[object]:
     """Keeps the heap of a pool's CPU worker within its offer. Its stage may change, so the offer counts as tight unless
     it could hold all of the first `plan`."""
     tight = offer_bytes < sum(map(plan.planned_bytes, plan.peers))
-    return heap.within(offer_bytes, tight=tight) if device.type == "cpu" else nullcontext()
+    return _within(offer_bytes, device, tight=tight)
+
+
+def _within(nbytes: float, device: torch.device, *, tight: bool) -> AbstractContextManager[object]:
+    return heap.within(nbytes + heap.build_bytes(), tight=tight) if device.type == "cpu" else nullcontext()
 
 
 @contextmanager
