@@ -152,6 +152,7 @@ ELSEWHERE = {
 """Commands that are slow, wait for others or depend on the machine → a test of that subcommand with those flags."""
 SETUP = {
     "make setup": "it made the environment of this run",
+    "make setup PYTHON=python3.14": "make setup, with another interpreter",
     "python3 -m venv .venv": "Python's own",
     "source .venv/bin/activate": "Python's own",
     'python -m pip install -c constraints.txt ".[hf,open]"': "make setup installs these extras in the same way",

@@ -81,7 +81,8 @@ def test_a_pool_s_heap_is_tight_unless_the_offer_could_hold_the_whole_plan(
 ) -> None:
     monkeypatch.setattr(heap, "within", lambda budget_bytes, tight: (budget_bytes, tight))
     plan = SimpleNamespace(peers=("a", "b"), planned_bytes=lambda peer: 1e9)
-    assert session.within_offer(plan, offer_bytes, torch.device("cpu")) == (offer_bytes, tight)
+    budget_bytes = offer_bytes + heap.build_bytes()
+    assert session.within_offer(plan, offer_bytes, torch.device("cpu")) == (budget_bytes, tight)
 
 
 @pytest.mark.system

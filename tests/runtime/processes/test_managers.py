@@ -91,12 +91,12 @@ def test_a_missing_library_names_the_extra(job: jobs.Job, tmp_path: Path, monkey
         launch(request_for("spark"), [], job=job, job_file=tmp_path, runs=tmp_path, note=print)
 
 
-@pytest.mark.parametrize(("python", "hint"), [((3, 14), r"pip install .*ray>="), ((3, 15), "in Python 3.14")])
+@pytest.mark.parametrize(("minor", "hint"), [(14, r"pip install .*ray>="), (15, "in Python 3.14")])
 def test_ray_is_to_be_installed_only_where_it_has_a_build(
-    python: tuple[int, int], hint: str, job: jobs.Job, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    minor: int, hint: str, job: jobs.Job, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
-    monkeypatch.setattr("shoal.runtime.processes.managers.driver.sys", Mock(version_info=python))
+    monkeypatch.setattr("shoal.utils.installation.sys", Mock(executable=sys.executable, version_info=Mock(minor=minor)))
     with pytest.raises(UserError, match=hint):
         launch(request_for("ray"), [], job=job, job_file=tmp_path, runs=tmp_path, note=print)
 

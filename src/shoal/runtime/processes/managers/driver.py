@@ -40,7 +40,6 @@ FAILURE_SECONDS = 30.0
 EXIT_SECONDS = 15.0
 """How long the manager has for each phase of its shutdown."""
 NOTE_SECONDS = 15.0
-_NEWEST_PYTHON_OF_RAY = (3, 14)
 _TICK = 0.05
 _SUBMITTER = -1
 """In place of a rank, the source of the submitter's messages."""
@@ -66,10 +65,7 @@ def launch(
     """
     name = request.manager
     if importlib.util.find_spec(LIBRARIES[name]) is None:
-        hint = install_command(name)
-        if name == "ray" and sys.version_info[:2] > _NEWEST_PYTHON_OF_RAY:
-            hint = "Ray has no build for this Python yet; install Shoal with the ray extra in Python 3.14"
-        raise UserError(f"{name} needs the {LIBRARIES[name]} library", key="--on", hint=hint)
+        raise UserError(f"{name} needs the {LIBRARIES[name]} library", key="--on", hint=install_command(name))
     with StopSignals() as signals, tempfile.TemporaryDirectory(prefix="shoal-") as scratch, _marker(runs) as marker:
         log = Path(scratch, f"{name}.log")
         try:
