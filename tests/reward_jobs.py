@@ -33,6 +33,12 @@ def constant(completions, **kwargs):
 def solved(completion_ids, trainer_state, **kwargs):
     return brief(completion_ids) if trainer_state.global_step < 2 else constant(completion_ids)
 
+def runs(completions, **kwargs):
+    for messages in completions:
+        if "```python" in messages[0]["content"]:
+            exec(messages[0]["content"].partition("```python")[2].partition("```")[0])
+    return constant(completions)
+
 def fragile(completion_ids, trainer_state, **kwargs):
     if trainer_state.global_step == 2 and not os.path.exists(__file__ + ".repaired"):
         raise KeyError("unit")

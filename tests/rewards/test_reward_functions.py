@@ -11,12 +11,13 @@ import cloudpickle
 import psutil
 import pytest
 
+from shoal.rewards.execution import executes_answers
 from shoal.rewards.functions import RewardFailed, RewardFunctions
 from shoal.rewards.pickled import module_text
 from shoal.rewards.process import Call
 
 FUNCTIONS = """
-import os, re, signal
+import ast, os, re, signal, subprocess, sys
 
 def raises(**kwargs): return 1 / 0
 def hangs(**kwargs): return re.fullmatch("(a+)+", "a" * 99 + "b")
@@ -27,6 +28,9 @@ def short(**kwargs): return [0]
 def scalar(**kwargs): return 1.0
 def needs_column(solution): return solution
 def annotated(completions: ImportedForTypeCheckers): return [len(text) for text in completions]
+def calculates(completions): return [eval(re.search("<answer>(.*)</answer>", text)[1]) for text in completions]
+def starts(completions): return [subprocess.run([sys.executable, "-Sc", text]).returncode for text in completions]
+def parses(completions): return [len(ast.parse(text).body) for text in completions]
 
 def chatty(prompts, completions):
     print("a line")
@@ -72,6 +76,13 @@ def functions(tmp_path_factory):
 def test_a_built_in_reward_needs_a_right_and_complete_answer(functions, name, record, right, wrong):
     assert functions.rewards(name, call(right, wrong, "", **record)) == [1, 0, 0]
     assert functions.rewards(name, call(right, truncated=True, **record)) == [0]
+
+
+@pytest.mark.parametrize(
+    ("name", "executes"), [("own:calculates", True), ("own:starts", True), ("own:parses", False), ("json", False)]
+)
+def test_a_function_that_executes_answers_is_recognised(functions, name, executes):
+    assert executes_answers(functions, name, call) == executes
 
 
 def test_a_record_without_an_answer_gets_no_reward(functions):

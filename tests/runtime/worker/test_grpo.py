@@ -20,6 +20,7 @@ from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.core import loading
+from shoal.errors import UserError
 from shoal.models import lora, prefix_tree
 from shoal.planners import planning
 from shoal.rewards.functions import RewardFunctions
@@ -202,6 +203,15 @@ def test_a_member_without_the_function_sends_its_answers_and_waits_for_the_owner
     expected = alone.run([HOST]).outcomes[HOST]
     assert session.outcomes[FRIEND].eval_loss == pytest.approx(expected.eval_loss)
     torch.testing.assert_close(members.exported(FRIEND), alone.exported(HOST), atol=1e-6, rtol=0)
+
+
+def test_a_function_that_executes_answers_is_refused_only_among_members(tmp_path):
+    job = jobs.load(reward_jobs.write(tmp_path, "runs", layers=1, **FEW_ADAPTERS, run__steps=2))
+    cluster = homes(10)
+    plan = planning.plan(job, cluster)
+    assert rehearse(job, cluster, plan).or_raise().outcomes[HOST].step == 2
+    with pytest.raises(UserError, match="scores:runs executes answers outside a sandbox"):
+        rehearse(job, cluster, plan, open=True).or_raise()
 
 
 def test_similar_members_keep_equal_shares_and_claim_no_speed_up(tmp_path):

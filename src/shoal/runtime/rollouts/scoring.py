@@ -1,6 +1,7 @@
 """Gets the rewards of answers: on this machine, or from a member whose owner has named the reward functions.
 
-Only sample numbers and tokens go there, and only numbers come back.
+Only sample numbers and tokens go there, and only numbers come back. A member whose function would execute those
+tokens as a program does not take part.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import cached_property, partial
 from typing import Any
 
@@ -22,6 +23,7 @@ from shoal.data.tasks.prompts import described, record_of, tools_of
 from shoal.data.tasks.store import Rows
 from shoal.errors import BadMessage, PeerLost, UserError
 from shoal.job import Job
+from shoal.rewards.execution import executes_answers
 from shoal.rewards.functions import RewardFailed, RewardFunctions, weighted_sums
 from shoal.rewards.process import Call
 from shoal.utils.text import printable
@@ -115,12 +117,26 @@ class Scoring:
 
     async def _serve(self) -> None:
         world = self._world
+        await world.run(self._check_functions, SCORING)
         while True:
             request = await patiently(partial(world.recv_any, REQUEST))
             rewards = await world.run(partial(self._compute_requested, request), SCORING)
             tag = Tag(REPLY, request.tag.step, request.tag.part)
             with suppress(PeerLost):
                 await world.send(request.source, tag, to_payload({"rewards": rewards}), priority=1)
+
+    def _check_functions(self) -> None:
+        """Set `failure` if other members could run code on this machine through a reward function."""
+        state = trainer_state(self._job, 0, len(self._corpus.train))
+
+        def call_with(text: str) -> Call:
+            tokens = [*self._corpus.encode(text), *self._corpus.tokenizer.end]
+            call = call_for(self.prompting, self._corpus.train[0], [tokens], state)
+            return replace(call, texts=[text])  # a tokenizer may lack its characters
+
+        for name in self._job.grpo.functions:
+            if executes_answers(self._functions, name, call_with):
+                self.failure = f"{name} executes answers outside a sandbox, so other members could run code here"
 
     def _compute_requested(self, request: Message) -> Rewards | None:
         answers = validated(request.source, request.tag, Answers, read(request, {}))
