@@ -63,6 +63,8 @@ class Background:
         if self._over.done():
             self._over.result()
         _open.add(self)
+        atexit.unregister(_leave_all)
+        atexit.register(_leave_all)  # not on import: multiprocessing clears the exit handlers of the children it forks
 
     async def _live(self, world: ProcessWorld) -> None:
         self.world, self._loop = world, asyncio.get_running_loop()
@@ -151,7 +153,6 @@ async def _with_event[T](coro: Coroutine[Any, Any, T], gpu: Gpu) -> tuple[T, Eve
 _open: weakref.WeakSet[Background] = weakref.WeakSet()
 
 
-@atexit.register
 def _leave_all() -> None:
     error = getattr(sys, "last_value", None)
     for background in list(_open):
