@@ -12,7 +12,7 @@ import hub_repositories
 from hub_repositories import parquet_files
 from shoal import job as jobs
 from shoal.core import loading
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
 from shoal.runtime.preparation import corpus_choices, finetuning
 from shoal.runtime.preparation.choices.corpus import choose_corpus, has_ready_tokens
 from shoal.runtime.preparation.choices.draft import Draft
@@ -102,19 +102,44 @@ def test_project_is_read_without_its_environment():
     assert sum(each.count for each in loading.load_corpus(job).accounting.kept.values()) == len(TEXTS) + 1
 
 
-def test_finetune_leaves_out_or_names_an_environment_and_a_resumed_run_keeps_its_files():
-    write({"code/a.py": PROSE * 100, "code/.gitignore": "venv/", "code/venv/b.py": PROSE * 200})
-    reasons = {}
-    for model in ("llama", "bert"):
-        (source,) = [each for each in finetuning.choose(model, ["code"], trains=False) if each.key == "data.source"]
-        reasons[source.value] = source.reason
-    assert reasons["shards"] == "1 file of plain text, without code/venv (listed in .gitignore)"
-    assert "and also those in code/venv (listed in .gitignore)" in reasons["files"]
-
+def test_a_resumed_finetuning_keeps_its_source():
+    write({"code/a.py": PROSE * 100})
     stored = finetuning.chosen_job(finetuning.choose("llama", ["code"], ["data.source=files"], trains=False))
     write({"runs/code/1/job.toml": jobs.dump(stored)})
     resumed = finetuning.chosen_job(finetuning.choose("llama", ["code"], resumed_in=Path("runs"), trains=False))
-    assert resumed.data == stored.data and len(loading.load_corpus(resumed).rows.train) > 200 * len(PROSE.split())
+    assert resumed.data == stored.data
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("pretrain", "notes", "--size=60k", "--steps=2", "--card=4090", "--dry-run"),
+        ("finetune", "bert", "notes", "--dry-run"),
+        ("data", "llama", "notes"),
+    ],
+)
+def test_commands_that_do_not_train_name_every_omission(shoal, command):
+    write(dict.fromkeys(("notes/a.txt", "notes/copy.txt"), " ".join(TEXTS)))
+    write({"notes/.gitignore": "*.log", "notes/b.log": "oak"})
+    with pytest.warns(Notice) as notices:
+        ran = shoal(*command)
+    said = ran.out + "".join(str(notice.message) for notice in notices)
+    assert ran.status == 0, ran.err
+    assert 'left out notes/b.log: ignored by "*.log"' in said and "a copy of another (copy.txt)" in said
+
+
+def test_ignored_records_beside_a_script_are_neither_read_nor_passed_over():
+    write({"set/prepare.py": "import os", "set/.gitignore": "*.jsonl"})
+    write_records(Path("set/a.jsonl"), [{"text": text} for text in TEXTS])
+    with pytest.raises(UserError, match=r"to learn the records, type `shoal pretrain set/a\.jsonl`"):
+        for_pretraining("set")
+
+
+def test_ignored_arrays_of_nanogpt_are_found_but_do_not_displace_a_named_text():
+    write({"set/train.bin": IDS, "set/prepare.py": "import os", "set/.gitignore": "*.bin", "club/a.txt": PROSE})
+    assert for_pretraining("set").data.files == ["set/train.bin"]
+    with pytest.raises(UserError, match=r"a\.txt would be left out"):
+        for_pretraining("set/train.bin", "club")
 
 
 @pytest.mark.parametrize("data", [["set"], ["set/train.bin"], ["set/train.bin", "set/val.bin"]])
@@ -132,6 +157,8 @@ def test_numbered_arrays_are_named_by_a_glob_and_characters_by_their_text():
     assert for_pretraining("set").data.files == ["set/web_train_*.bin"]
     write({"set/meta.pkl": IDS, "set/input.txt": PROSE})
     assert not has_ready_tokens(for_pretraining("set"))
+    with pytest.raises(UserError, match=r"meta\.pkl suggests that the ids are those of single characters"):
+        for_pretraining("set/web_train*")
 
 
 def test_finetune_trains_on_ready_tokens_and_resumes(shoal):

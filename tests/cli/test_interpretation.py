@@ -198,7 +198,7 @@ def test_script_and_checksums_beside_records_are_not_their_text(guess):
 def test_images_and_named_fields_are_found_in_folders_that_git_ignores(guess):
     write_images(Path("project"), 3)
     saved("project/data/pairs.jsonl", QUESTIONS)
-    Path("project/.gitignore").write_text("data/\nacross/\nupright/")
+    Path("project/.gitignore").write_text("data/\n*.png")
     Path("project/train.py").write_text(PROSE)
     assert guess("vit", "project")["data.source"] == "images"
     assert guess("llama", "project", "--set", 'data.fields=["question", "answer"]')["data.source"] == "records"

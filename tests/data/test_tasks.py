@@ -258,7 +258,7 @@ def test_broken_and_stray_files_are_counted(read: Read, tmp_path: Path) -> None:
     (pets / "across/loop").symlink_to(pets)
     found = read("vit").accounting
     assert counts(found.kept) == {"training": 4} and counts(found.dropped) == {"damaged, or not an image": 2}
-    assert counts(found.skipped) == {"not an image in a supported format": 3, "not in the folder of a class": 2}
+    assert counts(found.skipped) == {"not an image in a supported format": 1, "not in the folder of a class": 1}
     assert found.rows()[0] == ("kept", "4 images")
 
 

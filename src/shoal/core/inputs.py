@@ -22,6 +22,7 @@ from pydantic import BaseModel, ConfigDict
 from torch import Tensor
 
 from shoal.data import Corpus
+from shoal.data.listing import kind_of
 from shoal.data.packing import IGNORE, Packed
 from shoal.data.records.system_prompts import system_prompt_of
 from shoal.data.records.template_usage import (
@@ -31,6 +32,7 @@ from shoal.data.records.template_usage import (
 from shoal.data.shards import ShardedCorpus, local_names
 from shoal.data.shards.corpus import KEPT_INDEX
 from shoal.data.splits import find_files
+from shoal.data.tasks.image_folders import is_image
 from shoal.data.text import TextCorpus
 from shoal.errors import UserError
 from shoal.job import Job
@@ -156,7 +158,8 @@ def has_prompts(corpus: Corpus) -> bool:
 def _data_files(job: Job) -> list[Path]:
     is_sharded = job.data.source == "shards"
     lists = [local_names(names or ()) if is_sharded else names for names in (job.data.files, job.data.validation)]
-    return [path for patterns in lists if patterns for path in find_files(patterns, job.base, ignoring=is_sharded)]
+    is_data = is_image if job.data.source == "images" else kind_of(job.data.source, job.data.fields)
+    return [path for patterns in lists if patterns for path in find_files(patterns, job.base, is_data=is_data)]
 
 
 def stamp_of(job: Job) -> str | None:

@@ -13,6 +13,7 @@ from shoal.data import formats, samples, shards, stdlib, text
 from shoal.data.chat import load_template
 from shoal.data.chat.formatted import FormattingOnce
 from shoal.data.corpus import Corpus
+from shoal.data.listing import kind_of
 from shoal.data.packing import Packing
 from shoal.data.records import legacy, load_records
 from shoal.data.records.template_usage import (
@@ -114,7 +115,7 @@ def load(
         found = shards.survey(files, base, validation=validation, fields=fields, encoding=encoding, held_out=held_out)
         return _with_notices(shards.load_shards(found, **how, held_out=held_out))
     if rendering == 1:
-        splits = legacy.splits(find_files(files, base), records=source == "records")
+        splits = legacy.splits(find_files(files, base, is_data=kind_of(source)), records=source == "records")
     else:
         splits = find_splits(files, validation, base, held_out=held_out, records=source == "records")
     if source == "records":
@@ -130,6 +131,7 @@ def load(
         if all(formats.reader(path) for path in splits.train):
             problem = _named(splits.train, "read as plain text, including field names", base)
             warnings.warn(f'{problem}; use source = "records" to parse the records', Notice, stacklevel=2)
+        splits.check_texts(encoding)
         corpus = text.load_text(splits, **how, held_out=held_out, encoding=encoding)
     return _with_notices(corpus)
 

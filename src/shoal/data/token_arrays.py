@@ -1,9 +1,10 @@
-"""Files of ready token ids from other programs: nanoGPT's raw arrays, llm.c's with a header, and NumPy's."""
+"""Files of ready token ids: the raw arrays of nanoGPT, Megatron and datatrove, llm.c's and NumPy's."""
 
 from __future__ import annotations
 
 import io
 import struct
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.data import documents
-from shoal.data.file_kinds import TOKEN_SUFFIXES
+from shoal.data.file_kinds import TOKEN_SUFFIXES, is_auxiliary
 from shoal.errors import UserError
 
 _HEAD_BYTES = 1 << 16
@@ -22,6 +23,11 @@ _MAGIC_NUMBERS = (20240520, 20240801)
 _OTHER_FORMATS = (b"PK\x03\x04", b"\x80\x02\x8a\x0a", b"GGUF", b"\x7fELF")
 """The beginnings of torch's two formats, of llama.cpp's and of programs."""
 _LARGEST_ID = 1 << 20
+_INDEXES = (".idx", ".ds.index", ".ds.metadata", ".ds.loss")
+"""The endings of the files in which Megatron and datatrove describe their arrays."""
+_FEW_OTHERS = 2
+_SMALL_SHARE = 0.02
+"""So few other files with at most this share of the arrays' bytes only accompany them, as a script that made them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,7 +41,7 @@ class Layout:
 
 def is_token_array(path: Path) -> bool:
     """Whether the file is meant to hold token ids. It may be damaged."""
-    if path.suffix.lower() not in TOKEN_SUFFIXES:
+    if path.suffix.lower() not in (*TOKEN_SUFFIXES, ".ds"):
         return False
     try:
         return layout_of(path) is not None
@@ -45,13 +51,30 @@ def is_token_array(path: Path) -> bool:
         return False
 
 
+def is_index(path: Path) -> bool:
+    return path.name.endswith(_INDEXES)
+
+
+def arrays_among(paths: Sequence[Path]) -> list[Path]:
+    """The arrays of token ids, if all other files only accompany them."""
+    arrays = [*filter(is_token_array, paths)]
+    others = [path for path in {*paths} - {*arrays} if not is_index(path) and not is_auxiliary(path)]
+    if not arrays or len(others) > _FEW_OTHERS:
+        return []
+    array_bytes, other_bytes = (sum(path.stat().st_size for path in some) for some in (arrays, others))
+    return arrays if other_bytes <= _SMALL_SHARE * array_bytes else []
+
+
 def layout_of(path: Path) -> Layout | None:
     """None if the file holds something else, such as weights or text.
 
     Raises:
-        UserError: it is incomplete.
+        UserError: it is incomplete, or only some of its tokens are to be learned.
         OSError: it cannot be read.
     """
+    if (mask := path.with_name(f"{path.name}.loss")).exists():
+        problem = f"{mask.name} marks the tokens to learn, and all of an array are learned"
+        raise UserError(problem, key="data.files", hint="name the text, or move that file away to learn them all")
     size = path.stat().st_size
     with path.open("rb") as file:
         head = file.read(_HEAD_BYTES)
@@ -113,4 +136,4 @@ def _raw_type(head: bytes, size: int) -> np.dtype[Any]:
 
 def _are_pairs_of_small_ids(values: NDArray[Any]) -> bool:
     """Whether the values are pairs of 16-bit ids from a vocabulary of a few symbols, as of DNA or arithmetic."""
-    return bool(values.max() >> 16) and (values & 0xFFFF).max() < _LARGEST_ID >> 16
+    return bool(values.max() >> 16 and (values & 0xFFFF).max() < _LARGEST_ID >> 16)

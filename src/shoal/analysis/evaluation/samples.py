@@ -111,7 +111,7 @@ def text_files(job: Job, patterns: Sequence[str]) -> list[Path]:
     """
     paths = [_local_path(job, pattern) for pattern in patterns]
     try:
-        found = find_files(paths, Path.cwd(), ignoring=True)
+        found = find_files(paths, Path.cwd())
         others = [file for file in found if not formats.reader(file)]
         has_texts = any(documents.looks_like_text(file) for file in others if not _is_about_data(file))
         if has_texts or len(others) == len(found):
@@ -153,7 +153,7 @@ def _local_path(job: Job, pattern: str) -> str:
 
 
 def _files_to_score(patterns: Sequence[str], *, records: bool) -> list[Path]:
-    splits = find_splits(patterns, None, Path.cwd(), held_out=1.0, records=records, ignoring=not records)
+    splits = find_splits(patterns, None, Path.cwd(), held_out=1.0, records=records)
     test = [path for path, reason in splits.skipped.items() if reason == "the test split"]
     return [*(test or splits.validation or splits.train)]
 

@@ -161,7 +161,8 @@ def load_shards(survey: Survey, *, tokenizer: Tokenizer, sequence: int, held_out
         UserError: an input cannot be read, or there is too little text for one window.
     """
     index = index_of(survey, tokenizer, sequence)
-    text.check_tokens(index.blocks[0].tokens, index.held_out_tokens, sequence, held_out, validation=survey.validation)
+    share = 0.0 if survey.only_repeats else held_out
+    text.check_tokens(index.blocks[0].tokens, index.held_out_tokens, sequence, share, validation=survey.validation)
     return ShardedCorpus(index, tokenizer)
 
 

@@ -69,12 +69,11 @@ class Scanner:
         self._total_bytes = total_bytes
         self._done_bytes = 0
         self._next_excerpt = reading.shard_bytes // EXCERPTS // 2
-        self._trained = set[str]()
 
     def scan(self, paths: Sequence[Path], *, held_out: bool = False) -> list[Scanned]:
         """The parts of the files, without empty ones, and without the files that repeat another."""
         scanned = list[Scanned]()
-        seen = set[str]() if held_out else self._trained
+        seen = set[str]()
         kind = self._kind_of_validation(paths) if held_out else self._reading
         losses = Losses(self.accounting)
         with progress.activity("reading the text") as show:
@@ -107,8 +106,6 @@ class Scanner:
             return False
         seen.add(digest)
         self.accounting.keep(place, held_out=held_out, count=count)
-        if held_out and digest in self._trained:
-            self.accounting.note(place, "in both the validation and the training data")
         return True
 
     def _parts_of(self, path: Path, kind: Reading, losses: Losses) -> Iterator[Scanned]:

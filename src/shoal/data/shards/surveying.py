@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, NoReturn
@@ -13,16 +14,17 @@ from pydantic import Field
 
 from shoal.data import documents, formats, token_arrays, tokens
 from shoal.data.accounting import Accounting
-from shoal.data.shards import grouping, readers, unpacking
+from shoal.data.listing import list_files
+from shoal.data.shards import duplicates, grouping, readers, unpacking
 from shoal.data.shards.parts import LARGE_BYTES, Reading, Shard, Stored, hash_of
 from shoal.data.shards.readers import NOT_TEXT
 from shoal.data.shards.scanning import NOT_RECORDS, Scanned, Scanner
-from shoal.data.splits import Splits, find_files, find_splits
+from shoal.data.splits import Splits, find_splits
 from shoal.errors import UserError
 from shoal.utils import cache
 from shoal.utils.files import write_whole
 
-FORMAT = 2
+FORMAT = 3
 """Cache version. Increase it when the same files would give other shards."""
 SUFFIX = ".survey"
 SMALL_BYTES = 16 * 10**6
@@ -35,6 +37,8 @@ HELD_OUT_BYTES = 2 * 10**6
 _SOURCES = {False: 128, True: 8}
 """The shards from which held-out text or a sample is taken, by whether each must be downloaded."""
 _SAMPLE_PIECE_BYTES = 4096
+_DOMINANT = 0.8
+"""A part with this share of the corpus gives the held-out text, even if small files follow it."""
 
 
 class Measured(Stored):
@@ -69,6 +73,7 @@ class Survey(Stored):
     Args:
         key: a hash of the files' paths, sizes and times, and of the settings.
         validation: the held-out shard comes from validation files.
+        only_repeats: nothing is held out, because the corpus only repeats a few documents.
         accounting: as `Accounting.to_json` gives it.
         id_ranges: the smallest and the largest id of each local file of ready tokens.
     """
@@ -78,6 +83,7 @@ class Survey(Stored):
     train: tuple[Measured, ...]
     held_out: Shard | None
     validation: bool
+    only_repeats: bool = False
     accounting: dict[str, Any] | None
     id_ranges: dict[str, tuple[int, int]] = Field(default_factory=dict)
 
@@ -133,7 +139,7 @@ def survey(
     remote = sorted({*files} - {*local}, key=files.index)
     remote_validation = sorted({*(validation or ())} - {*local_validation})
     with readable():
-        splits = _splits(local, local_validation, base, held_out=0.0 if remote else held_out, records=bool(fields))
+        splits = _splits(local, local_validation, base, reading, held_out=0.0 if remote else held_out)
         settings = (FORMAT, reading, float(held_out), remote, remote_validation, SMALL_BYTES, LEAST_SHARD_BYTES)
         key = tokens.key_of([*splits.train, *splits.validation], len(splits.train), len(splits.skipped), *settings)
         path = cache.use(cache.cache_folder() / f"{key}{SUFFIX}")
@@ -168,11 +174,31 @@ def local_names(names: Sequence[str]) -> list[str]:
     return [name for name in names if readers.reader_for(name, Reading(), remote=True) is None]
 
 
-def _splits(files: Sequence[str], validation: Sequence[str], base: Path, *, held_out: float, records: bool) -> Splits:
+def _splits(
+    files: Sequence[str], validation: Sequence[str], base: Path, reading: Reading, *, held_out: float
+) -> Splits:
+    """The local files. All are read in one form: as records, as arrays of tokens, or as plain text.
+
+    Raises:
+        UserError: an input has no file of that form.
+    """
     if not files:
-        held = find_files(validation, base, key="data.validation", ignoring=True) if validation else []
-        return Splits(train=[], validation=held)
-    return find_splits(files, validation, base, held_out=held_out, records=records, ignoring=True)
+        if not validation:
+            return Splits(train=[])
+        listing = list_files(validation, base, key="data.validation")
+        listing.warn(base)
+        return Splits(train=[], validation=listing.files)
+    splits = find_splits(files, validation, base, held_out=held_out, records=True if reading.fields else None)
+    if reading.fields or all(map(formats.reader, splits.train)):
+        return splits
+    if reading.encoding is not None or not (arrays := token_arrays.arrays_among(splits.train)):
+        splits.check_texts(reading.encoding)
+        return splits
+    splits.check_arrays()
+    held = token_arrays.arrays_among(splits.validation) or splits.validation
+    others = sorted({*splits.train, *splits.validation} - {*arrays, *held})
+    skipped = splits.skipped | dict.fromkeys(others, "not ready tokens")
+    return replace(splits, train=arrays, validation=held, skipped=skipped)
 
 
 def _survey(
@@ -196,11 +222,16 @@ def _survey(
         held = _bounded(scanner.scan(splits.validation, held_out=True) + _listed(remote[1], reading))
     else:
         held = _take_held_out(groups, share)
+    groups, distinct = duplicates.separated(groups, held, splits, reading, scanner.accounting)
+    if held and not distinct and validation:
+        hint = "name text that is not in data.files"
+        raise UserError("all its text is also in the training data", key="data.validation", hint=hint)
     return Survey(
         key=key,
         reading=reading,
         train=tuple(map(Measured.of, groups)),
-        held_out=Measured.of(held).shard if held else None,
+        held_out=Measured.of(distinct).shard if distinct else None,
+        only_repeats=bool(held) and not distinct,
         validation=validation,
         accounting=None if remote[0] else scanner.accounting.to_json(),
         id_ranges=scanner.id_ranges,
@@ -248,6 +279,7 @@ def _take_held_out(groups: Sequence[list[Scanned]], share: float) -> list[Scanne
     held = list[Scanned]()
     for group in chosen:
         quota = room = min(most_bytes, share * sum(each.bytes for each in group))
+        group.sort(key=lambda each: each.bytes > _DOMINANT * total_bytes)
         while len(group) > 1 and group[-1].bytes <= room:
             room -= group[-1].bytes
             held.append(group.pop())

@@ -7,15 +7,16 @@ that is named directly has the class of its folder. A file `CLASS_NAMES` beside 
 
 from __future__ import annotations
 
-import glob
 import json
 import os
 import unicodedata
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from shoal.data.accounting import Accounting
+from shoal.data.listing import Listing, search
 from shoal.data.records.names import words_in
 from shoal.data.splits import SPLIT_NAMES
 from shoal.errors import UserError
@@ -53,19 +54,19 @@ def find_images(
         UserError: a pattern matches nothing.
     """
     found: dict[Path, tuple[str, str, str]] = {}
+    omitted = dict[Path, str]()
     for key, patterns in (("data.files", files), ("data.validation", validation or ())):
-        for root in (root for pattern in patterns for root in _matches(pattern, base, key)):
+        for root, paths in _listed(patterns, base, omitted, key):
             classes = _class_names(root, key)
-            for path, label, split in _classified(root):
-                if path.name == CLASS_NAMES:
-                    continue
+            for path, label, split in _classified(root, paths):
                 name = path.relative_to(root.parent.parent if path == root else root.parent).as_posix()
                 label = classes.get(label) or _as_text(label)
                 found[path] = _as_text(name), label, "named" if key == "data.validation" else split
+    Listing({"": [*found]}, omitted).warn(base)
     wanted = ("train", "named", *["validation"] * (validates and not validation))
     made = list[ImageFile]()
     for path, (name, label, split) in found.items():
-        if _is_hidden(path.name) or path.suffix.lower() not in FORMATS or not path.is_file():
+        if not is_image(path):
             accounting.skip(name, "not an image in a supported format")
         elif not label:
             accounting.skip(name, "not in the folder of a class")
@@ -74,6 +75,10 @@ def find_images(
         else:
             made.append(ImageFile(path=path, name=name, label=label, validation=split != "train"))
     return sorted(made, key=lambda file: file.validation)
+
+
+def is_image(path: Path) -> bool:
+    return path.suffix.lower() in FORMATS and not _is_hidden(path.name)
 
 
 def _class_names(root: Path, key: str) -> dict[str, str]:
@@ -109,26 +114,30 @@ def _subfolders(folder: Path) -> list[str]:
     return sorted(name for name in names if not _is_hidden(name))
 
 
-def _matches(pattern: str, base: Path, key: str) -> list[Path]:
-    wanted = os.path.expanduser(pattern)
-    names = [wanted] if (base / wanted).exists() else sorted(glob.glob(wanted, root_dir=base, recursive=True))
-    if not names:
-        raise UserError("no folder matches", key=key, value=pattern, hint=f"paths are relative to {base}")
-    return [Path(os.path.abspath(base / name)) for name in names]
+def _listed(
+    patterns: Sequence[str], base: Path, omitted: dict[Path, str], key: str
+) -> Iterator[tuple[Path, list[Path]]]:
+    """Each file or folder that a pattern matches, with its files. Those of a folder precede its subfolders'."""
+    for pattern in patterns:
+        matches = defaultdict[Path, list[Path]](list)
+        for path, match in search(pattern, base, omitted, key=key, is_data=is_image, with_folders=True).items():
+            matches[Path(os.path.abspath(match))].append(Path(os.path.abspath(path)))
+        for match in sorted(matches, key=str):
+            yield match, sorted(matches[match], key=lambda path: path.parent.parts)
 
 
-def _classified(root: Path) -> Iterator[tuple[Path, str, str]]:
-    """Each file at or below `root`, with its class (empty if it has none) and its split."""
+def _classified(root: Path, files: Sequence[Path]) -> Iterator[tuple[Path, str, str]]:
+    """Each of the files at or below `root`, with its class (empty if it has none) and its split."""
     if not root.is_dir():
         yield root, root.parent.name, _exact_split(root.parent.parent.name) or "train"
         return
-    paths = [(path, _without_repeated_split(path.relative_to(root).parts[:-1])) for path in _walk(root)]
-    shown = {folders for _, folders in paths if not any(map(_is_hidden, folders))}
+    paths = [(path, _without_repeated_split(path.relative_to(root).parts[:-1])) for path in files]
+    shown = {folders for _, folders in paths}
     divided = _is_divided(shown)
     for path, folders in paths:
         split = _split(folders[0]) if divided and folders else "train"
         classes = folders[divided:] if shown != {()} else (root.name,)
-        yield path, classes[0] if classes and split and folders in shown else "", split
+        yield path, classes[0] if classes and split else "", split
 
 
 def _without_repeated_split(folders: tuple[str, ...]) -> tuple[str, ...]:
@@ -143,18 +152,6 @@ def _is_divided(folders: Collection[tuple[str, ...]]) -> bool:
     parents = {names[0] for names in folders if len(names) > 1}
     training = {name.casefold() for name in parents if _split(name) == "train"}
     return bool(training & SPLIT_NAMES["train"]) or (bool(training) and all(map(_split, parents)))
-
-
-def _walk(root: Path) -> Iterator[Path]:
-    """The files below `root`, sorted. A link to a folder is followed unless the folder has been seen."""
-    seen = set[str]()
-    for folder, subfolders, names in os.walk(root, followlinks=True):
-        if (real := os.path.realpath(folder)) in seen:
-            subfolders.clear()
-            continue
-        seen.add(real)
-        subfolders.sort()
-        yield from (Path(folder, name) for name in sorted(names))
 
 
 def _as_text(name: str) -> str:

@@ -83,7 +83,9 @@ def load_sequences(
     if source == "stdlib":
         splits = Splits(train=stdlib.sources())
     else:
-        splits = find_splits(files, validation, base, held_out=held_out, records=records, ignoring=source == "shards")
+        splits = find_splits(files, validation, base, held_out=held_out, records=records)
+        if not records:
+            splits.check_texts(encoding)
     settings = {"task": task, "vocab": words.vocab, "pad": 0}
     if layout.has_bytes:
         settings["separator"] = 256  # at least

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from shoal.analysis.report.samples import Preview
+from shoal.core import loading
 from shoal.errors import Notice, UserError
 from shoal.launcher import questions
 from shoal.launcher.events import Emit, JobWritten, Prompt, phase
@@ -75,7 +76,8 @@ def with_written_job(
     with phase(emit, "checking the job"):
         job = finetuning.chosen_job(settings)
         preview = Preview.of(job)
-        if dry_run:  # otherwise the run does it
+        if dry_run:  # otherwise the run does both
+            loading.load_corpus(job)  # for its notices
             prepare.check_task(job)
     file = job_writing.write_job(settings, command)
     emit(JobWritten(file=file, settings=settings, preview=preview))

@@ -15,17 +15,18 @@ from shoal.data import record_texts, token_arrays
 from shoal.data.content import MARKS, plain
 from shoal.data.hub_datasets import copies, names
 from shoal.data.hub_datasets.listings import Listing
+from shoal.data.listing import is_content, kind_of, list_files
 from shoal.data.record_texts import Records
 from shoal.data.records import Forms
 from shoal.data.records.names import ANSWERS
 from shoal.data.shards.hub import used_files
-from shoal.data.splits import find_files, find_splits, split_of
+from shoal.data.splits import Splits, find_files, find_splits, represents, split_of
 from shoal.data.tasks.fields import LABELS
 from shoal.data.tokenizer import RENDERING
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.model import NEXT_TOKEN
-from shoal.runtime.preparation.data_contents import Choices, Command, Contents, opened, shown
+from shoal.runtime.preparation.data_contents import FEW_TEXTS, Choices, Command, Contents, opened, shown
 from shoal.utils.text import plural
 
 SHARDS = "shards"
@@ -55,7 +56,7 @@ def is_corpus(job: Job, contents: Contents, *, are_records: bool) -> bool:
         UserError: they are ready tokens, which this job cannot take.
     """
     samples = samples_of(job, with_files=are_records)
-    is_tokenised = are_arrays(job, contents.paths) or any(has_ids(job, sample) for sample in samples)
+    is_tokenised = bool(arrays_of(job, contents.paths)) or any(has_ids(job, sample) for sample in samples)
     if not takes_shards(job):
         if is_tokenised:
             problem = "these are ready tokens, which only a text generator learns, without rewards or private data"
@@ -105,8 +106,8 @@ def samples_of(job: Job, *, with_files: bool) -> list[Sample]:
     """Those of the job's datasets on the Hub, and if `with_files`, of its unlike training files that have records."""
     samples = [Sample(listing.dataset.repository, listing.first_records) for listing in _listings(job)]
     if with_files and (local := local_files(job)):
-        with warnings.catch_warnings(action="ignore", category=Notice):  # loading names the ignored folders
-            paths = find_splits(local, None, job.base, held_out=0.0, ignoring=True).train
+        with warnings.catch_warnings(action="ignore", category=Notice):  # loading names what is left out
+            paths = find_splits(local, None, job.base, held_out=0.0).train
         samples += [Sample(file.name, file.records) for file in opened(paths, job)]
     return samples
 
@@ -118,22 +119,22 @@ def shard_choices(job: Job, command: Command) -> Choices:
         UserError: it has no text, or it is not clear which.
     """
     local = local_files(job)
-    contents = Contents.of(local) if local else None
+    contents = Contents.of(local, is_data=kind_of(SHARDS, job.data.fields)) if local else None
     if contents is None:
         listings = _listings(job)
         files = plural(sum(len(listing.files) for listing in listings), "file")
         if any(used_files(listing) != listing.files for listing in listings):
             files = f"{sum(len(used_files(listing)) for listing in listings):,} of {files}"
         return _of_records(job, f"{files} on the Hub, read as the run needs them", with_files=False)
-    remark = contents.left_out
-    if are_arrays(job, contents.paths):
-        return {"data.source": (SHARDS, f"{plural(len(contents.paths), 'file')} of ready tokens")}
+    if arrays := arrays_of(job, contents.paths):
+        return {"data.source": (SHARDS, f"{plural(len(arrays), 'file')} of ready tokens")}
     if contents.has_only_images:
+        contents.listing.warn(Path.cwd())
         hint = "name text; `shoal finetune` trains an image model on them"
         raise UserError("these are images, and a language model reads text", key="DATA", hint=hint)
     if contents.holds_records(job, local, command):
-        return _of_records(job, f"{plural(len(contents.tables), 'file')} of records{remark}", with_files=True)
-    return {"data.source": (SHARDS, f"{plural(contents.text_count, 'file')} of plain text{remark}")}
+        return _of_records(job, f"{plural(len(contents.tables), 'file')} of records", with_files=True)
+    return {"data.source": (SHARDS, f"{plural(contents.text_count, 'file')} of plain text")}
 
 
 def _of_records(job: Job, reason: str, *, with_files: bool) -> Choices:
@@ -160,24 +161,31 @@ def _purpose(fields: Sequence[str], records: Records) -> str:
 # ------------------------------------------------------------------------------------------------------ ready tokens
 
 
-def are_arrays(job: Job, paths: Sequence[Path]) -> bool:
-    """Whether these files of the job are all arrays of ready tokens."""
-    return job.data.encoding is None and all(map(token_arrays.is_token_array, paths))
+def arrays_of(job: Job, paths: Sequence[Path]) -> list[Path]:
+    """The arrays of ready tokens among these files of the job, if they are its data."""
+    return token_arrays.arrays_among(paths) if job.data.encoding is None and job.data.fields is None else []
 
 
 def has_ready_tokens(job: Job) -> bool:
     """Whether the job's sharded corpus has token ids instead of text, so that it needs the tokenizer that made them."""
     local = local_files(job)
-    if local and are_arrays(job, find_files(local, job.base, ignoring=True)):
+    if local and arrays_of(job, find_files(local, job.base)):
         return True
     return any(has_ids(job, sample) for sample in samples_of(job, with_files=job.data.fields is not None))
 
 
-def divided_arrays(job: Job) -> Choices:
-    """``data.files`` and ``data.validation``, if the data is arrays of tokens with other files beside them."""
+def divided_arrays(job: Job, *, resumes: bool) -> Choices:
+    """``data.files`` and ``data.validation``, if the data is arrays of tokens with other files beside them.
+
+    Raises:
+        UserError: unless the job `resumes` a run, the ids are those of characters, or an input has no arrays.
+    """
     if job.data.encoding is not None or local_files(job) != job.data.files:
         return {}
-    paths = find_files(job.data.files, job.base, key="DATA", ignoring=True)
+    listing = list_files(job.data.files, job.base, key="DATA")
+    if listing.omitted and sum(map(is_content, listing.files)) <= FEW_TEXTS:  # nanoGPT's repository ignores the arrays
+        listing = list_files(job.data.files, job.base, key="DATA", is_data=token_arrays.is_token_array)
+    paths = listing.files
     arrays = [path for path in paths if token_arrays.is_token_array(path)]
     train = [path for path in arrays if _split(path) == "train"]
     if not train:
@@ -185,9 +193,14 @@ def divided_arrays(job: Job) -> Choices:
     if (characters := train[0].with_name("meta.pkl")).is_file():
         if any(path.suffix == ".txt" for path in paths):
             return {}  # the text from which nanoGPT has made them
-        text = f"{shown(characters)} suggests that the ids are those of single characters; if so, name the text instead"
-        warnings.warn(text, Notice, stacklevel=2)
+        if not resumes:
+            problem = f"{shown(characters)} suggests that the ids are those of single characters"
+            hint = "name the text instead, or move that file away if your tokenizer has the same ids"
+            raise UserError(problem, key="DATA", hint=hint)
     choices: Choices = {}
+    if not resumes:
+        Splits(train=train, inputs=listing.inputs).check_arrays()
+    listing.warn(job.base)
     train = [path for path in arrays if _split(path) not in ("validation", "test")]
     if train != paths:
         choices["data.files"] = (_patterns(train), "the training split of the ready tokens")
@@ -195,7 +208,7 @@ def divided_arrays(job: Job) -> Choices:
     prefixes = {_prefix(path) for path in train}
     held = [path for path in beside if _split(path) == "validation" and (path in arrays or _prefix(path) in prefixes)]
     held = [path for path in held if token_arrays.is_token_array(path)]
-    if held and job.data.validation is None and job.data.held_out:
+    if job.data.validation is None and job.data.held_out and represents(held, train):
         choices["data.validation"] = (_patterns(held), "their validation split")
     return choices
 

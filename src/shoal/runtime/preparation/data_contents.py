@@ -10,11 +10,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from shoal.data import compressed, documents, formats, ignored_folders
+from shoal.data import compressed, documents, formats
 from shoal.data.accounting import is_empty
 from shoal.data.file_kinds import is_auxiliary, is_settings
+from shoal.data.listing import IsData, Listing, is_content, is_table, list_files
 from shoal.data.records import Forms
-from shoal.data.splits import find_files, search
+from shoal.data.splits import find_files
 from shoal.data.tasks import fields
 from shoal.data.tasks.fields import Records
 from shoal.data.tasks.image_folders import FORMATS as IMAGE_FORMATS
@@ -61,26 +62,27 @@ class Contents:
     Args:
         tables: files of records.
         texts: without those that only accompany data, such as a README.
-        ignored: the folders whose files are in none of the lists, each with the reason.
+        listing: it also has what was left out.
     """
 
     paths: Sequence[Path]
     images: Sequence[Path]
     tables: Sequence[Path]
     texts: Sequence[Path]
-    ignored: Mapping[Path, str]
+    listing: Listing
 
     @classmethod
-    def of(cls, patterns: Sequence[str], *, ignoring: bool = True) -> Contents:
+    def of(cls, patterns: Sequence[str], *, is_data: IsData = is_content) -> Contents:
         """Patterns are relative to the working folder. Raises a `UserError` if one matches no file."""
-        paths, ignored = search(patterns, Path.cwd(), key="DATA", ignoring=ignoring)
+        listing = list_files(patterns, Path.cwd(), key="DATA", is_data=is_data)
+        paths = listing.files
         images = [path for path in paths if path.suffix.lower() in IMAGE_FORMATS]
         tables = [path for path in paths if formats.reader(path) and not formats.is_metadata(path)]
         others = [path for path in paths if path.suffix.lower() not in IMAGE_FORMATS and not formats.reader(path)]
         texts = _texts_among([path for path in others if not is_auxiliary(path)])
         if texts:
             tables = [path for path in tables if not is_settings(path)]
-        return cls(paths=paths, images=images, tables=tables, texts=texts, ignored=ignored)
+        return cls(paths=paths, images=images, tables=tables, texts=texts, listing=listing)
 
     @property
     def text_count(self) -> int:
@@ -102,30 +104,33 @@ class Contents:
             UserError: either may be meant.
         """
         if not self.tables:
+            self._check_ignored_tables(job, command)
             return False
         has_little_text = len(self.texts) <= FEW_TEXTS and _size(self.texts) <= SMALL_SHARE * self.table_bytes
         if has_little_text or job.data.fields is not None:
             return True
-        usable = [file for file in opened(self.tables, job) if _has_samples(file)]
+        self._refuse_both(self.tables, job, data, command)
+        return False
+
+    def _check_ignored_tables(self, job: Job, command: Command) -> None:
+        """Refuse a script or two beside far larger records that are left out. These may be the data, or private."""
+        if self.listing.omitted and 0 < len(self.texts) <= FEW_TEXTS:
+            data = [*self.listing.inputs]
+            tables = [*filter(is_table, find_files(data, Path.cwd(), is_data=is_table))]
+            if _size(self.texts) <= SMALL_SHARE * _size(tables):
+                self._refuse_both(tables, job, data, command)
+
+    def _refuse_both(self, tables: Sequence[Path], job: Job, data: Sequence[str], command: Command) -> None:
+        """Raise a `UserError` with a command for the records and one for the texts, if `tables` have samples."""
+        usable = [file for file in opened(tables, job) if _has_samples(file)]
         if not usable:
-            return False
+            return
         problem = f"it has records, such as {usable[0].name}, and plain text, such as {shown(self.texts[0])}"
         readings = {
-            "learn the records": command(_patterns_for(data, self.tables)),
-            "learn the text": command(_patterns_for(data, self.texts)),
+            "learn the records": command(_patterns_for(data, tables, is_table)),
+            "learn the text": command(_patterns_for(data, self.texts, is_content)),
         }
         raise ambiguous(problem, readings)
-
-    @property
-    def left_out(self) -> str:
-        """The end of a sentence that names the ignored folders."""
-        return f", without {ignored_folders.describe(self.ignored, Path.cwd())}" if self.ignored else ""
-
-    def also_read(self, is_read: Callable[[Path], object]) -> str:
-        """The same for a source that ignores no folder. It names those that have a file for which `is_read` holds."""
-        folders = {folder: reason for folder, reason in self.ignored.items() if any(map(is_read, folder.rglob("*")))}
-        described = ignored_folders.describe(folders, Path.cwd())
-        return f", and also those in {described}; name less to leave them out" if folders else ""
 
 
 def ambiguous(problem: str, readings: Mapping[str, str], *, key: str = "DATA") -> UserError:
@@ -187,11 +192,11 @@ def shown(path: Path) -> str:
     return str(path.relative_to(here) if path.is_relative_to(here) else path)
 
 
-def _patterns_for(data: Sequence[str], wanted: Sequence[Path]) -> list[str]:
+def _patterns_for(data: Sequence[str], wanted: Sequence[Path], is_data: IsData) -> list[str]:
     """Names and globs for the `wanted` files among `data`."""
     patterns = list[str]()
     for name in data:
-        inside = sorted({*find_files([name], Path.cwd(), ignoring=True)} & {*wanted})
+        inside = sorted({*find_files([name], Path.cwd(), is_data=is_data)} & {*wanted})
         for suffix, group in sorted(_by_suffix(inside).items()):
             is_folder = Path(name).expanduser().is_dir()
             if len(group) > _LISTED and suffix and is_folder:

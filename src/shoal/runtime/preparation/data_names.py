@@ -58,7 +58,7 @@ def localised(job: Job, earlier_jobs: Sequence[Job], *, source: str | None = Non
     else:
         _mention_held_out_split(job, training)
     if may_be_corpus and not training.datasets and not any(_reads_as_typed(job, each) for each in earlier_jobs):
-        for key, (paths, reason) in corpus_choices.divided_arrays(job).items():
+        for key, (paths, reason) in corpus_choices.divided_arrays(job, resumes=bool(earlier_jobs)).items():
             located[key] = LocalData(paths=paths, reason=reason)
     return located
 

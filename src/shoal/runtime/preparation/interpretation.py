@@ -13,15 +13,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from shoal.core.tasks import saved_task, suggested_task, task_of
-from shoal.data import conversion, documents, formats
+from shoal.data import conversion, formats
 from shoal.data.accounting import Accounting
 from shoal.data.content import plain
 from shoal.data.formats import columnar
+from shoal.data.listing import kind_of
 from shoal.data.records import Forms, Rules
 from shoal.data.records.names import ANSWERS, PROMPTS, SYSTEMS, preference_pair
 from shoal.data.splits import find_splits
 from shoal.data.tasks import fields
-from shoal.data.tasks.image_folders import are_splits, find_images, repeated_subfolders
+from shoal.data.tasks.image_folders import are_splits, find_images, is_image, repeated_subfolders
 from shoal.data.tokenizer import has_tokenizer
 from shoal.errors import UserError
 from shoal.job import Job, published
@@ -108,7 +109,7 @@ def _source(job: Job, invocation: Invocation, saved: str) -> Choices:
     if corpus_choices.local_files(job) != job.data.files:
         return corpus_choices.shard_choices(job, invocation.with_data)
     takes_images = saved == "image-classification" or job.model.task == "image-classification"
-    contents = Contents.of(job.data.files, ignoring=not takes_images and job.data.fields is None)
+    contents = Contents.of(job.data.files, is_data=is_image if takes_images else kind_of(SHARDS, job.data.fields))
     images = contents.images
     has_most_images = len(images) > max(len(contents.tables), len(contents.texts))
     if images and (takes_images or (_has_image_processor(job) and has_most_images)):
@@ -117,15 +118,15 @@ def _source(job: Job, invocation: Invocation, saved: str) -> Choices:
         hint = "name a folder with a subfolder of images for each class"
         raise UserError("the model classifies images, and there are none", key="DATA", hint=hint)
     if contents.has_only_images:
+        contents.listing.warn(Path.cwd())
         hint = 'name an image model, such as "microsoft/resnet-50"'
         raise UserError("these are images, and the model reads text", key="DATA", hint=hint)
     are_records = contents.holds_records(job, invocation.data, invocation.with_data)
     if corpus_choices.is_corpus(job, contents, are_records=are_records):
         return corpus_choices.shard_choices(job, invocation.with_data)
-    remark = contents.also_read(formats.reader if are_records else documents.looks_like_text)
     if are_records:
-        return {"data.source": ("records", f"{plural(len(contents.tables), 'file')} of records{remark}")}
-    return {"data.source": ("files", f"{plural(contents.text_count, 'file')} of plain text{remark}")}
+        return {"data.source": ("records", f"{plural(len(contents.tables), 'file')} of records")}
+    return {"data.source": ("files", f"{plural(contents.text_count, 'file')} of plain text")}
 
 
 def reads_images(job: Job) -> bool:
