@@ -57,10 +57,12 @@ def graph(
     FLOPs and bytes are per sample. "crosses" is the size of the activations sent if the model is split after a layer.
     """
     from shoal import job as jobs
-    from shoal.analysis.report.graphs import as_dot, layer_lines, op_lines
+    from shoal.analysis.report.graphs import DOT_HEAD, as_dot, layer_lines, op_lines
     from shoal.core import loading
-    from shoal.utils.files import write_whole
+    from shoal.utils.files import check_output, write_whole
 
+    if dot is not None:
+        check_output(dot, lambda text: text.startswith(DOT_HEAD), key="--dot")
     loaded = jobs.load(job, all_overrides(job, overrides, recipe=recipe))
     found = loading.inspect_job(loaded, partial(loading.capture, loaded)).graph
     if dot is not None:

@@ -83,6 +83,8 @@ def plan(
     from shoal.runtime.preparation.prepare import load
     from shoal.utils.files import write_whole
 
+    if out is not None:
+        _check_out(out)
     settings = all_overrides(job, overrides, recipe=recipe)
     with waiting("planning", silent=as_json, silence=silence) as tell:
         asked = [[*settings, f"plan.name={name}"] for name in planner or ()] or [settings]
@@ -114,6 +116,23 @@ def plan(
                 echo(f"{made.planner:16} {made.step_s:10.4g} s a step   {ratio:5.2f} x the fastest")
     if out is not None:
         write_whole(out, best.plan.to_json() + "\n")
+
+
+def _check_out(out: Path) -> None:
+    """Only an earlier plan is replaced, and not the one that a run resumes with."""
+    from shoal.core.plan import Plan
+    from shoal.runtime.loop.folder import RunFolder
+    from shoal.utils.files import check_output
+
+    run = RunFolder(out.parent)
+
+    def is_own(text: str) -> bool:
+        with suppress(TypeError, LookupError, AttributeError, RecursionError):
+            Plan.from_json(text)
+            return out != run.plan or not run.checkpoints.is_dir()
+        return False
+
+    check_output(out, is_own)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -83,9 +83,9 @@ def _show_topology(
     With --cluster, also show the time per round on its links, including contention.
     """
     from shoal import topology
-    from shoal.analysis.report.topologies import shape_dot, shape_json, shape_lines, shape_of
+    from shoal.analysis.report.topologies import DOT_HEAD, shape_dot, shape_json, shape_lines, shape_of
     from shoal.core.network import underlay_of
-    from shoal.utils.files import write_whole
+    from shoal.utils.files import check_output, write_whole
     from shoal.utils.text import to_json
     from shoal.utils.units import byte_count
 
@@ -99,6 +99,7 @@ def _show_topology(
     shown = name if not options else f"{name} ({', '.join(options)})"
     shape = shape_of(shown, made, peers, island, nbytes=parse_option("--bytes", size, byte_count), underlay=underlay)
     if dot is not None:
+        check_output(dot, lambda text: text.startswith(DOT_HEAD), key="--dot")
         write_whole(dot, shape_dot(shape))
     echo(to_json(shape_json(shape)) if as_json else "\n".join(shape_lines(shape)))
 

@@ -31,6 +31,8 @@ from shoal.utils.units import FILE, WrongValueError
 
 SHOWN_PROBLEMS = 10
 """The problems of a file that an error describes. It counts the others."""
+LARGEST_OUTPUT_BYTES = 10**8
+"""A larger file is not read to see whether a command has written it."""
 _AT_LINE = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
 _RANGES = {
     "greater_than": "must be more than {gt:,.15g}",
@@ -258,6 +260,25 @@ def make_untracked(folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     if not os.path.lexists(rules := folder / ".gitignore"):
         write_whole(rules, "*\n")
+
+
+def check_output(path: Path, is_own: Callable[[str], bool], *, key: str = "--out") -> None:
+    """Raise a `UserError` unless a command may write the file `path`: it is new, empty or an earlier output.
+
+    Args:
+        is_own: whether the command has written a file with this text.
+    """
+    if path.is_dir() or not path.parent.is_dir():
+        problem = "is a folder" if path.is_dir() else "its folder does not exist"
+        raise UserError(problem, key=key, value=str(path), hint="name a file in a folder that exists")
+    if not path.exists():
+        return
+    with suppress(OSError, ValueError):
+        is_readable = path.is_file() and path.stat().st_size <= LARGEST_OUTPUT_BYTES
+        if is_readable and (not (text := path.read_text(encoding="utf-8")) or is_own(text)):
+            return
+    problem = "it exists, and this command has not written it"
+    raise UserError(problem, key=key, value=str(path), hint="name another file, or delete this one")
 
 
 def write_whole(path: Path, content: str | bytes, *, durable: bool = False) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from shoal.core.graph import OpGraph
 from shoal.utils import text
 
+DOT_HEAD = "digraph model {\n  rankdir=LR; node [shape=box, fontname=sans-serif];"
+
 
 def layer_lines(graph: OpGraph) -> list[str]:
     """One line per layer. The last column has the activation bytes per sample, and in brackets those once per step."""
@@ -42,7 +44,7 @@ def op_lines(graph: OpGraph) -> list[str]:
 
 def as_dot(graph: OpGraph) -> str:
     """The layers and the activations between them, as a Graphviz graph."""
-    lines = ["digraph model {", "  rankdir=LR; node [shape=box, fontname=sans-serif];"]
+    lines = [DOT_HEAD]
     for k, layer in enumerate(graph.layers):
         name = layer.name.replace('"', "'")
         label = f"{name}\\n{text.size(layer.parameter_bytes)}, {text.count(layer.forward_flops)}FLOP"

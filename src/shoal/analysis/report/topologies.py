@@ -11,6 +11,8 @@ import numpy as np
 from shoal.topology import Topology, Underlay, matrix, spectral, traffic
 from shoal.utils import text
 
+DOT_HEAD = "digraph topology {\n  layout=circo; node [shape=circle, fontname=sans-serif];"
+
 EXACT = 1e-12
 _STEPS, _LINKS = 16, 64
 """Steps and links per step that are drawn as text."""
@@ -186,7 +188,7 @@ def shape_json(shape: Shape) -> dict[str, Any]:
 
 def shape_dot(shape: Shape) -> str:
     """All links of a period as a Graphviz graph, labelled with their steps and weights."""
-    lines = ["digraph topology {", "  layout=circo; node [shape=circle, fontname=sans-serif];"]
+    lines = [DOT_HEAD]
     lines += [f'  w{i} [label="{peer}"];' for i, peer in enumerate(shape.peers)]
     seen: dict[tuple[int, int], list[str]] = {}
     for t, step in enumerate(shape.steps):
