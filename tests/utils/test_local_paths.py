@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from shoal.errors import UserError
 from shoal.launcher import child, lending
 from shoal.runtime.worlds.process_peers import blame
-from shoal.utils.local_paths import problem_for_others
+from shoal.utils.local_paths import problem_for_others, relative_path
 
 UNREADABLE = UserError(
     "cannot read /home/anna/clients/net.py", key="model.factory", file="/home/anna/job.toml", hint="look in /home/anna"
@@ -38,3 +40,17 @@ def test_members_get_neither_paths_nor_the_text_of_a_foreign_error() -> None:
 
 def test_a_lent_machine_tells_its_host_no_path() -> None:
     assert lending._problem_for_host(child._fields_of(UNREADABLE), 2) == "model.factory: cannot read net.py"
+
+
+@pytest.mark.parametrize(
+    ("path", "start", "expected"),
+    [
+        ("/people/anna/project/models/base", "/people/anna/project", "./models/base"),
+        ("/people/anna/models/base", "/people/anna/project", "../models/base"),
+        ("/people/anna/base", "/people/bob", None),
+        ("/storage/base", "/people/anna", None),
+    ],
+)
+def test_a_relative_path_spells_out_neither_the_user_nor_the_whole_path(monkeypatch, path, start, expected):
+    monkeypatch.setattr("getpass.getuser", lambda: "anna")
+    assert relative_path(Path(path), Path(start)) == expected

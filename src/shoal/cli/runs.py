@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from shoal.cli.options import AsJson, CheckpointStep, Run, RunOrRuns
-from shoal.errors import UserError
 from shoal.utils.system import command_line
 from shoal.utils.terminal import echo
 from shoal.utils.text import plural
@@ -260,15 +259,12 @@ def report(
 ) -> None:
     """Write an HTML report of a run: losses, step times, waiting between workers, links, workers and events.
 
-    The file is self-contained and opens offline. Also works on failed, killed and active runs, as far as their logs
-    reach.
+    The file is self-contained and opens offline. It names no machine, user or absolute path. Also works on failed,
+    killed and active runs, as far as their logs reach.
     """
     from shoal.analysis.report.measured import run_folder
     from shoal.analysis.report.page import write_page
 
-    if out is not None and (out.is_dir() or not out.parent.is_dir()):
-        problem = "is a folder" if out.is_dir() else "its folder does not exist"
-        raise UserError(problem, key="--out", value=str(out), hint="name a file in a folder that exists")
     folder = run_folder(run)
     with waiting("reading the logs", silent=as_json):
         page = write_page(folder, out)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import getpass
 import json
+import os
 import re
+from contextlib import suppress
 from pathlib import Path, PureWindowsPath
 from typing import Any
 
@@ -18,6 +21,36 @@ _FOLDERS = re.compile(r"""(?<![^\s'"`(=])(?:~|[A-Za-z]:|\\)?[/\\](?!\s)[^'"`:;,\
 def problem_for_others(key: str | None, problem: str) -> str:
     """What other people are told of a `UserError`: not its file, value or hint, and only the last name of a path."""
     return ": ".join(filter(None, (key, _FOLDERS.sub("", problem))))
+
+
+def without_paths(text: str, project: Path) -> str:
+    """`text` with each absolute path relative to `project`, or else shortened to its last name."""
+    if project.parent != project:
+        text = re.sub(rf"(?<![^\s'\"`(=]){re.escape(str(project))}(?![\w.-])", ".", text)
+    for user in _user_names():
+        text = re.sub(rf"(?<=[/\\]){re.escape(user)}(?![\w./\\-])", "~", text)
+    return _FOLDERS.sub("", text)
+
+
+def relative_path(path: Path, start: Path) -> str | None:
+    """The way from the folder `start` to `path`, which begins with a dot so that nothing takes it for a name on the
+    Hub. None if it would spell out the whole path or the user's name."""
+    path = path.resolve()
+    start = start.resolve()
+    with suppress(ValueError):  # they are on different drives
+        common = Path(os.path.commonpath([path, start]))
+        if common.parent != common and _user_names().isdisjoint(path.relative_to(common).parts):
+            way = path.relative_to(start, walk_up=True).as_posix()
+            return way if way.partition("/")[0] in (".", "..") else f"./{way}"
+    return None
+
+
+def _user_names() -> set[str]:
+    names = set[str]()
+    with suppress(OSError, RuntimeError):  # the user has no name or no home
+        names.add(Path.home().name)
+        names.add(getpass.getuser())
+    return names - {""}
 
 
 def settings_without_paths(file: Path) -> bytes | None:

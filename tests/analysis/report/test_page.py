@@ -269,6 +269,30 @@ def test_an_open_run_shows_our_own_workers(tmp_path: Path, monkeypatch: pytest.M
             explain(made.folder, what_if=["codec int8"])
 
 
+@pytest.mark.system
+def test_the_file_names_no_machine_user_address_or_absolute_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("socket.gethostname", lambda: "annas-laptop")
+    monkeypatch.setattr("platform.node", lambda: "annas-laptop")
+    (tmp_path / "text.txt").write_text("the quick brown fox jumps over the lazy dog. " * 60)
+    (tmp_path / "job.toml").write_text(JOB)
+    made = begin(tmp_path / "job.toml", label=None, workers=2, runs=tmp_path / "runs")
+    lost = {"at": 5.0, "kind": "peer-lost", "peer": "bobs-desktop-aaaaaaaa", "why": "no answer from 192.0.2.7:4000"}
+    left = {"at": 5.5, "kind": "members", "step": 5, "left": [lost["peer"]]}
+    logged(made.folder, 30, lost, left, peers=made.workers)
+    failure = {"peer": made.workers[0], "text": "annas-laptop cannot read /home/anna/my clients/x.txt"}
+    made.folder.summary.write_text(json.dumps({"failures": [failure], "sample": "see /usr/bin/env"}))
+    private = ("annas-laptop", "bobs-desktop", "192.0.2.7", "/home/anna", "my clients", str(tmp_path))
+    assert all(text in document(gather(made.folder)) for text in private)
+    page = write_page(made.folder).read_text()
+    assert [text for text in private if text in page] == []
+    for shown in ("member-aaaaaaaa was lost", "cannot read x.txt", "./runs/tiny-open/1", "see /usr/bin/env"):
+        assert shown in page
+    NetworkFolder(made.folder.root).note_name("annas-laptop")
+    assert made.workers[0] in write_page(made.folder).read_text()
+
+
 def test_the_page_has_the_terminals_figures_from_before_training_on(folder: RunFolder) -> None:
     """The event logs begin at step 20, as after resuming; the terminal's loss is a mean of ten steps."""
     logged(folder, 30)
@@ -400,10 +424,14 @@ def test_the_command_writes_it_or_says_in_a_line_why_not(
     status, out, _ = run(folder.root, "--json")
     assert not status and Path(json.loads(out)["path"]) == folder.root / "report.html"
     assert re.match("<!doctype html>", (folder.root / "report.html").read_text())
+    assert not run(folder.root)[0]  # it replaces its own page
+    (thesis := tmp_path / "thesis.md").write_text("years of work")
     for arguments, said in (
         ((tmp_path / "nowhere",), "no such folder"),
         ((folder.root, "--out", tmp_path), "is a folder"),
+        ((folder.root, "--out", thesis), "this command has not written it"),
         ((folder.root, "--out", tmp_path / "no" / "x.html"), "its folder does not exist"),
     ):
         status, _, err = run(*arguments)
         assert status == 2 and said in err and err.count("\n") == 1
+    assert thesis.read_text() == "years of work"

@@ -18,6 +18,7 @@ from xml.etree.ElementTree import Element
 from shoal.analysis.evaluation import results
 from shoal.analysis.report.members import MOST_LISTED
 from shoal.analysis.report.page import sections
+from shoal.analysis.report.page.anonymity import Anonymiser
 from shoal.analysis.report.page.charts import accuracy_chart, loss_chart, metric_chart, step_chart
 from shoal.analysis.report.page.club import club_section
 from shoal.analysis.report.page.content import Told, gather
@@ -33,7 +34,7 @@ from shoal.analysis.report.tables import cause_table
 from shoal.analysis.report.task_metrics import examples_in, label_of
 from shoal.core.tasks import described_task
 from shoal.runtime.worker import RunFolder
-from shoal.utils.files import write_whole
+from shoal.utils.files import check_output, write_whole
 from shoal.utils.text import Table
 
 Charts = Mapping[str, dict[str, Any] | None]
@@ -42,17 +43,27 @@ Charts = Mapping[str, dict[str, Any] | None]
 def write_page(folder: RunFolder, out: Path | None = None) -> Path:
     """Write a run's page to `out`, by default ``report.html`` in its folder, and return the path.
 
+    It names no machine, user or absolute path, so that it can be passed on.
+
     Raises:
-        UserError: `folder` is not a run folder.
+        UserError: `folder` is not a run folder, or the file exists and is no report.
     """
     path = out or folder.root / "report.html"
-    write_whole(path, document(gather(folder)).encode("utf-8", "replace"))
+    check_output(path, _is_page)
+    write_whole(path, document(gather(folder), anonymous=True).encode("utf-8", "replace"))
     return path
 
 
-def document(told: Told) -> str:
-    """The page as HTML."""
-    return page(title_of(told), parts(told), charts(told))
+def _is_page(text: str) -> bool:
+    return text.startswith("<!doctype html>\n") and " · Shoal</title><style>" in text.partition("</head>")[0]
+
+
+def document(told: Told, *, anonymous: bool = False) -> str:
+    """The page as HTML; see `Anonymiser` for an `anonymous` one."""
+    if not anonymous:
+        return page(title_of(told), parts(told), charts(told))
+    anonymiser = Anonymiser(told)
+    return page(title_of(told), parts(told, rewrite=anonymiser.rewrite), anonymiser.data(charts(told)))
 
 
 def title_of(told: Told) -> str:
@@ -88,11 +99,14 @@ def charts(told: Told) -> Charts:
     return {"loss": loss_chart(told), "accuracy": accuracy_chart(told), "step": step_chart(told), **own}
 
 
-def parts(told: Told, names: Iterable[str] | None = None) -> dict[str, str]:
-    """Name → HTML of each part in page order, or only of those in `names`."""
+def parts(
+    told: Told, names: Iterable[str] | None = None, *, rewrite: Callable[[Element], None] = lambda part: None
+) -> dict[str, str]:
+    """Name → HTML of each part in page order, or only of those in `names`. `rewrite` may change each."""
     found = {name: PARTS[name](told) for name in (PARTS if names is None else names)}
     for name, part in found.items():
         if part is not None:
+            rewrite(part)
             part.set("data-part", name)
     return {name: "" if part is None else html(part) for name, part in found.items()}
 
