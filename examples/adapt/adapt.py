@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 
 import torch
-from peft import AutoPeftModelForCausalLM
+from peft import PeftModel
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 HERE = Path(__file__).parent
@@ -51,7 +51,7 @@ def main() -> None:
     tokenizer = AutoTokenizer.from_pretrained(merged)
     for name, model in {
         "before": AutoModelForCausalLM.from_pretrained(pretrained),
-        "peft": AutoPeftModelForCausalLM.from_pretrained(adapter),
+        "peft": PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(pretrained), adapter),
         "merged": AutoModelForCausalLM.from_pretrained(merged),
     }.items():
         print(f"{name:<8}{write(model.eval(), tokenizer, 'The workers ')!r}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
@@ -66,8 +67,9 @@ def test_added_tokens_are_trained_exported_and_trained_further(
         assert (after[257] - before[257]).norm() > 2e-3
         assert torch.equal(after[:256], before[:256]) == adapted
     if adapted:
-        adapter = export(shoal, step, tmp_path / "adapter")
-        loaded = peft.AutoPeftModelForCausalLM.from_pretrained(adapter, dtype=torch.float32)
+        with chdir(tmp_path):
+            adapter = export(shoal, step, tmp_path / "adapter")
+            loaded = peft.AutoPeftModelForCausalLM.from_pretrained(adapter, dtype=torch.float32)
         assert (loaded(IDS).logits - merged(IDS).logits).norm() < 0.03 * merged(IDS).logits.norm()  # 16-bit rounding
         further = simulate(shoal, write_job(tmp_path, model__pretrained="adapter", **keys))
         assert further.loss == pytest.approx(plain_loss(loaded, further).item(), rel=1e-4)

@@ -161,18 +161,20 @@ FAULTS: dict[str, tuple[tuple[str, ...], Callable[[Path], object]]] = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_faulty_export_is_named_with_and_without_samples(
+def test_a_faulty_export_is_refused_with_and_without_samples(
     shoal: Shoal, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     step = train(shoal, tmp_path, **LORA)
     options, damage = FAULTS[fault]
+    out = export(shoal, step, tmp_path / "out", *options, "--no-check").folder
+    before = {file: file.read_bytes() for folder in (out, step.run) for file in folder.rglob("*") if file.is_file()}
     finish = writing._with_card
     monkeypatch.setattr(writing, "_with_card", lambda draft, code: (damage(draft.folder), finish(draft, code))[1])
     for samples in (export_check.SAMPLES, 0):
         monkeypatch.setattr(export_check, "SAMPLES", samples)
-        exported = export(shoal, step, tmp_path / f"out{samples}", *options)
-        assert "the export is not the trained model" in exported.messages and "rounding" not in exported.messages
-        assert not exported.check["passed"]
+        ran = shoal("export", step.run, "--out", out, "--force", *options)
+        assert ran.status == 2 and "the export is not the trained model" in ran.err and "rounding" not in ran.err
+    assert {file: file.read_bytes() for file in before} == before and {*out.iterdir()} <= before.keys()
 
 
 def test_a_merged_model_is_checked_with_the_loss_of_dpo(shoal: Shoal, tmp_path: Path) -> None:

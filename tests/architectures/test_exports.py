@@ -34,7 +34,10 @@ def test_both_exports_have_the_loss_of_the_run(shoal: Shoal, tmp_path: Path, fam
         assert_reloads(shoal, step, kind, tmp_path / kind)
 
 
-def test_the_card_of_an_adapter_has_the_changes_to_the_configuration(shoal: Shoal, tmp_path: Path) -> None:
+def test_the_card_of_an_adapter_has_the_changes_to_the_configuration(
+    shoal: Shoal, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
     save_miniature("llama", tmp_path / "model", **ONE_LAYER)
     rope = {"rope_type": "linear", "factor": 4.0, "rope_theta": 1e4}
     step = train(shoal, tmp_path, **LORA, **{f"model__args__rope_parameters__{k}": v for k, v in rope.items()})

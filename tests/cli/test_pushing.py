@@ -78,13 +78,28 @@ def test_a_push_creates_a_private_repository_without_paths_or_data(shoal, hub, p
     assert "| held-out loss |" in huggingface_hub.ModelCard(files["README.md"].decode()).text
     for private in (str(project), "secret", QUESTIONS[0]["question"]):
         assert [name for name, content in files.items() if private.encode() in content] == []
-    assert json.loads((out / "adapter_config.json").read_text())["base_model_name_or_path"] == str(project / "model")
+    assert json.loads((out / "adapter_config.json").read_text())["base_model_name_or_path"] == "./model"
+
+
+@pytest.mark.parametrize("options", [(), ("--merge",), ("--layout", "plain")])
+def test_no_file_of_an_export_names_a_worker_or_an_absolute_path(shoal, hub, project, tmp_path, options):
+    """The base model has been saved by a version of transformers that records where it came from."""
+    config = project / "model" / "config.json"
+    original = config.read_text()
+    config.write_text(json.dumps(json.loads(original) | {"_name_or_path": "/home/anna/clients/base"}))
+    try:
+        ran = shoal("export", RUN, "--out", tmp_path / "out", *options)
+    finally:
+        config.write_text(original)
+    assert ran.status == 0, ran.err
+    for private in (str(project.parent), "anna", "worker-0"):
+        assert [file.name for file in (tmp_path / "out").iterdir() if private.encode() in file.read_bytes()] == []
 
 
 def test_an_export_that_fails_its_check_is_not_uploaded(shoal, hub, monkeypatch):
     monkeypatch.setattr(LoadingCode, "run", lambda *_: 1 / 0)
-    with pytest.warns(Notice, match="the code in its card fails with ZeroDivisionError"):
-        ran = shoal("export", RUN, "--push", NAME)
+    ran = shoal("export", RUN, "--push", NAME)
+    assert "the code in its card fails with ZeroDivisionError" in ran.err and not Path(RUN, "export").exists()
     assert ran.status == 2 and "--no-check" in ran.err and "adapter_config.json" not in hub.repositories[NAME].files
     assert shoal("export", RUN, "--push", NAME, "--no-check", "--force").status == 0
     assert f'path = "{NAME}"' in hub.repositories[NAME].files["README.md"].decode()

@@ -248,14 +248,14 @@ class Run:
     def export(self, out: PathLike | None = None, *, merge: bool = False, **options: Any) -> Path:
         """Write the adapter or the model for ``from_pretrained``, by default into the run's folder; return the folder.
 
-        The export is loaded and compared with the trained model, unless ``check=False``. A difference is a warning.
+        The export is loaded and compared with the trained model, unless ``check=False``.
 
         Args:
             merge: merge an adapter into its base model. A classifier's is always merged.
             options: the other options of ``shoal export``, such as ``gguf=True`` or ``push="user/name"``.
 
         Raises:
-            UserError: the folder holds a model already, or cannot be written.
+            UserError: the folder holds a model already or cannot be written, or the export fails that comparison.
         """
         from shoal.api.model_copies import FOLDER
         from shoal.inference.exporting import export_run
@@ -264,8 +264,8 @@ class Run:
         if result.is_adapter:
             config = json.loads((result.folder / hub.ADAPTER_CONFIG).read_bytes())
             base = Path(config.get("base_model_name_or_path") or "")
-            if base.parent.resolve() == (self.folder.parent.parent / FOLDER).resolve():
-                text = f"the adapter needs {base}, the copy of the model that was given; merge=True needs nothing else"
+            if base.name and (copy := self.folder.parent.parent / FOLDER / base.name).is_dir():
+                text = f"the adapter needs {copy}, the copy of the model that was given; merge=True needs nothing else"
                 warnings.warn(text, Notice, stacklevel=2)
         return result.folder
 

@@ -87,11 +87,11 @@ def export_run(
         force: overwrite existing files, also a model in the repository.
         push: ``USER/NAME`` of a repository on the Hub, which gets the export too. A new one is private.
         public: create a public repository, or accept that it is public.
-        check: load the export, and compare it with the trained model. A difference is given as a notice.
+        check: load the export, and compare it with the trained model.
 
     Raises:
-        UserError: there is no such run or checkpoint, the options contradict each other, `out` is taken, or the
-            push is refused. If only the upload fails, or the check prevents it, the export stays in `out`.
+        UserError: there is no such run or checkpoint, the options contradict each other, `out` is taken, the
+            check fails, or the push is refused. If only the upload fails, the export stays in `out`.
     """
     if public and push is None:
         raise UserError("only used for a repository on the Hub", key="--public", hint="add --push USER/NAME")
@@ -126,9 +126,6 @@ def export_run(
         check=Checker(job, checkpoint, peer, held_out_losses) if check else None,
     )
     if repository is not None:
-        if exported.check is not None and exported.check.fault:
-            hint = f"the export is in {target}; --no-check --force uploads it anyway"
-            raise UserError("it has failed its check, and was not uploaded", key=publishing.KEY, hint=hint)
         message = f"Upload step {exported.step} of {job.name}"
         publishing.push(repository, target, exported.files, card=exported.card.text(push), message=message)
     return ExportResult(

@@ -48,7 +48,7 @@ def continuing(source: Source, adapter: Path, base: Path) -> Source:
 
 
 def _base_model(source: Source, name: str, adapter: Path, base: Path) -> str:
-    for parent in (base, adapter.parent, adapter) if name else ():
+    for parent in (base, Path.cwd(), *adapter.parents, adapter) if name else ():
         if (parent / name / "config.json").is_file():
             return str(parent / name)
     if hub.is_name(name, base):

@@ -147,7 +147,7 @@ def save_adapter(model: Any, out: Path, *, embeddings: bool, base: tuple[str, st
 
     Args:
         embeddings: save the input and output embeddings too.
-        base: the name and commit of the base model, if it is on the Hub.
+        base: the name and commit of the base model; None keeps the path that it was loaded from.
     """
     if base is not None:
         for config in model.peft_config.values():

@@ -199,7 +199,8 @@ def test_only_the_adapter_is_sent(folder: Path) -> None:
     assert sizes["frozen-a"] < sizes["alternate"]
 
 
-def test_peft_and_transformers_load_the_export(folder: Path, tmp_path: Path) -> None:
+def test_peft_and_transformers_load_the_export(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
     job = job_of(folder, GOSSIP, 6)
     trained(job, tmp_path / "run", 2)
     stored = newest(tmp_path / "run" / "checkpoints", None)

@@ -5,14 +5,16 @@ from __future__ import annotations
 import json
 import re
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 from typing import Any
 
 from shoal.errors import Notice
 from shoal.job import Job, published
-from shoal.runtime.export.export_files import CONFIG, PROCESSORS, TOKENIZER, edit_json, read_json
+from shoal.runtime.export.export_files import CONFIG, GENERATION, LABELS, PROCESSORS, TOKENIZER, edit_json, read_json
+from shoal.utils.files import write_whole
+from shoal.utils.local_paths import settings_without_paths
 
 PREDICTION_LAYERS = re.compile(r"mtp_num_(hidden_)?layers|num_(nextn_predict_layers|mtp_layers|mtp_modules)")
 """The keys that count the layers for multi-token prediction, which transformers does not build."""
@@ -81,6 +83,19 @@ def drop_missing_code(out: Path) -> None:
     if dropped:
         text = f"the export leaves out {' and '.join(dropped)}, since the run has not used the code that is named there"
         warnings.warn(f"{text}; it loads without trust_remote_code", Notice, stacklevel=2)
+
+
+def drop_paths(out: Path, names: Sequence[str] = (CONFIG, LABELS, GENERATION, TOKENIZER, *PROCESSORS)) -> None:
+    """Remove from these files the paths that the libraries have recorded, here or when the base model was saved."""
+
+    def without_files(table: dict[str, Any]) -> dict[str, Any]:
+        files = {key: PureWindowsPath(str(value)) for key, value in table.items() if key.endswith("_file")}
+        return {key: value for key, value in table.items() if key not in files or not files[key].root}
+
+    for name in names:
+        edit_json(out / name, without_files)
+        if (out / name).is_file() and (content := settings_without_paths(out / name)) is not None:
+            write_whole(out / name, content)
 
 
 def _change_tables(file: Path, change: Callable[[dict[str, Any]], None]) -> None:

@@ -162,11 +162,11 @@ def export(
             `check` finds that necessary.
         gguf: add a GGUF file and an Ollama Modelfile to such a model.
         held_out_losses, contributors: as in `ModelCard`.
-        check: examines the export before it replaces anything. What it finds is given as a notice.
+        check: examines the export before it replaces anything.
 
     Raises:
-        UserError: the workers do not hold one model, the checkpoint is damaged or of another model, or the model has
-            no such layout.
+        UserError: the workers do not hold one model, the checkpoint is damaged or of another model, the model has no
+            such layout, or the export fails its check.
     """
     peers = peers_of(job, saved, peer)
     adapted = job.model.adapt.name != "none"
@@ -187,7 +187,7 @@ def export(
         download(job, nn.ModuleList(_embeddings(model)))
     model = local.detach(saving.merged(model) if merge_adapter else model)
     export_files.restore_settings(job, model)
-    metadata = {"step": str(saved.step), "job": job.name, "peers": " ".join(peers)}
+    metadata = {"step": str(saved.step), "job": job.name, "peers": str(len(peers))}  # names would have host names
     card = ModelCard(
         task=loaded.task,
         step=saved.step,
@@ -210,7 +210,7 @@ def export(
             if layout == "plain":
                 return writing.write_plain(empty, metadata)
             if adapter_only:
-                return writing.write_adapter(empty, loaded.corpus, embeddings=embeddings)
+                return writing.write_adapter(empty, loaded.corpus, embeddings=embeddings, destination=out)
             return writing.write_whole_model(empty, loaded.corpus, metadata, dtype)
 
         draft, found = _checked(write, dtype, check)
@@ -229,7 +229,11 @@ def export(
 def _checked(
     write: Callable[[torch.dtype | None], Draft], dtype: torch.dtype | None, check: Checking | None
 ) -> tuple[Draft, Check | None]:
-    """Write and check an export. If rounding undoes the training and no `dtype` was asked for, write it in float32."""
+    """Write and check an export. If rounding undoes the training and no `dtype` was asked for, write it in float32.
+
+    Raises:
+        UserError: it differs from the trained model in another way.
+    """
     draft = write(dtype)
     if check is None or (found := check(draft)) is None:
         return draft, None
@@ -246,7 +250,8 @@ def _checked(
         if found is None or not found.fault:
             warnings.warn(f"{problem}; {remedy}", Notice, stacklevel=2)
     if found is not None and found.fault:
-        warnings.warn(f"the export is not the trained model: {found.fault}; {_other_way(draft)}", Notice, stacklevel=2)
+        hint = f"nothing was written, and the checkpoint is unchanged; {_other_way(draft)}, or --no-check"
+        raise UserError(f"the export is not the trained model: {found.fault}", hint=hint)
     return draft, found
 
 

@@ -26,11 +26,13 @@ class LoadingCode:
 
     Args:
         base: the name on the Hub that they expect in the variable ``base``, if they use one.
+        base_folder: instead, the way from the export to a base model that is not on the Hub.
     """
 
     libraries: Sequence[str]
     statements: Sequence[str]
     base: str | None = None
+    base_folder: str | None = None
 
     def text(self, repository: str | None = None) -> str:
         """The program for an export in the working folder, or in a `repository` on the Hub."""
@@ -38,10 +40,14 @@ class LoadingCode:
         lines += ["", 'path = "."  # the folder of this file' if repository is None else f"path = {_code(repository)}"]
         if self.base is not None:
             lines.append(f"base = {_code(self.base)}")
+        elif self.base_folder is not None:
+            here = f"path + {_code(f'/{self.base_folder}')}"
+            elsewhere = _code(f"./{Path(self.base_folder).name}")
+            lines.append(f"base = {here if repository is None else elsewhere}  # the folder of the base model")
         return "\n".join([*lines, *self.statements])
 
     def run(self, path: Path, base: Path | None) -> Any:
-        """The model of the export at `path`. The folder `base` has this machine's copy of the model on the Hub."""
+        """The model of the export at `path`. The folder `base` has this machine's copy of the base model."""
         variables: dict[str, Any] = {"path": str(path), "base": str(base)}
         exec("\n".join([*(f"import {library}" for library in self.libraries), *self.statements]), variables)
         return variables["model"]
@@ -55,13 +61,16 @@ def of_whole_model(task: Task, model: Any, folder: Path) -> LoadingCode | None:
     return LoadingCode(libraries=["transformers"], statements=[load, *_preprocessing(task, folder)])
 
 
-def of_adapter(task: Task, model: Any, folder: Path, origin: tuple[str, str | None] | None) -> LoadingCode | None:
+def of_adapter(
+    task: Task, model: Any, folder: Path, origin: tuple[str, str | None] | None, base_folder: str | None
+) -> LoadingCode | None:
     """The code for the adapter of the `peft` model `model`; None unless transformers alone makes its base model.
 
     The base has the very class of training: on another one, `peft` would find no layers and only warn.
 
     Args:
         origin: the name and commit of the base model on the Hub.
+        base_folder: as in `LoadingCode`.
     """
     job = task.job
     base = model.get_base_model()
@@ -69,9 +78,7 @@ def of_adapter(task: Task, model: Any, folder: Path, origin: tuple[str, str | No
         return None
     statements = list[str]()
     source = "base"
-    if origin is None:
-        statements.append("base = peft.PeftConfig.from_pretrained(path).base_model_name_or_path  # or where it is now")
-    elif origin[1] is not None:
+    if origin is not None and origin[1] is not None:
         source += f", revision={_code(origin[1])}"
     arguments = [source, 'dtype="auto"']
     if configuring := _configuring(job, base, folder, source):
@@ -84,7 +91,9 @@ def of_adapter(task: Task, model: Any, folder: Path, origin: tuple[str, str | No
         statements.append(f"model.resize_token_embeddings({added.stop})")
     statements.append('model = peft.PeftModel.from_pretrained(model, path, torch_device="cpu")')
     statements += _preprocessing(task, folder)
-    return LoadingCode(libraries=["peft", "transformers"], statements=statements, base=origin and origin[0])
+    return LoadingCode(
+        libraries=["peft", "transformers"], statements=statements, base=origin and origin[0], base_folder=base_folder
+    )
 
 
 def changed_settings(job: Job) -> dict[str, Any]:

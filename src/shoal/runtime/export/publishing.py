@@ -23,7 +23,6 @@ SLOWEST_BYTES_PER_S = 25e3
 _WRITE_HINT = "run `hf auth login` or set HF_TOKEN, with a token that may write"
 _NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
 _WEIGHTS = re.compile(r"(model|pytorch_model|adapter_model)(-\d+-of-\d+)?\.(safetensors|bin|gguf)(\.index\.json)?")
-_CONFIGURATIONS = (hub.ADAPTER_CONFIG, export_files.CONFIG, export_files.LABELS, export_files.TOKENIZER)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,8 +127,8 @@ def push(repository: Repository, folder: Path, files: Collection[str], *, card: 
 
 
 def _content(file: Path) -> Path | bytes:
-    """`file`, or its content without this machine's path of the base model."""
-    cleaned = settings_without_paths(file) if file.name in _CONFIGURATIONS else None
+    """`file`, or its content without the way to a base model on this machine."""
+    cleaned = settings_without_paths(file) if file.name == hub.ADAPTER_CONFIG else None
     return cleaned or file
 
 

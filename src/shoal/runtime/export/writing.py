@@ -20,8 +20,9 @@ from shoal.models.weight_files import Source
 from shoal.runtime.export import configuration, export_files, licences, loading_code
 from shoal.runtime.export.export_files import FILE
 from shoal.runtime.export.model_card import ModelCard
-from shoal.utils import placeholders
+from shoal.utils import hub, placeholders
 from shoal.utils.files import write_whole
+from shoal.utils.local_paths import relative_path
 
 COMPILED = "_orig_mod."
 """The prefix that ``torch.compile`` adds to parameter names, which other programs do not expect."""
@@ -58,17 +59,29 @@ def plain_tensors(model: nn.Module) -> dict[str, torch.Tensor]:
     return {name.replace(COMPILED, ""): tensor for name, tensor in model.state_dict(keep_vars=True).items()}
 
 
-def write_adapter(draft: Draft, corpus: Corpus, *, embeddings: bool) -> Draft:
-    """The folder that `peft` reads; see `shoal.models.saving.save_adapter`."""
+def write_adapter(draft: Draft, corpus: Corpus, *, embeddings: bool, destination: Path) -> Draft:
+    """The folder that `peft` reads; see `shoal.models.saving.save_adapter`.
+
+    A base model that is not on the Hub is named by a relative path. `peft` follows it from the working folder, and the
+    card's code from the export's `destination`.
+    """
     card = draft.card
-    saving.save_adapter(draft.model, draft.folder, embeddings=embeddings, base=card.base)
+    base = card.base
+    base_folder = None
+    if base is None and draft.job.model.pretrained is not None:
+        folder = published.model_folder(draft.job)
+        base = relative_path(folder, Path.cwd()) or f"./{folder.name}", None
+        base_folder = relative_path(folder, destination) or f"../{folder.name}"
+    saving.save_adapter(draft.model, draft.folder, embeddings=embeddings, base=base)
+    if base is None:  # the job's factory has loaded it
+        configuration.drop_paths(draft.folder, [hub.ADAPTER_CONFIG])
     export_files.write_labels(corpus, draft.model, draft.folder)
     _write_companions(draft, corpus)
     if changes := loading_code.changed_settings(draft.job):
         problem = f"an adapter's files cannot hold model.args, and it was trained with another {' and '.join(changes)}"
         remedy = f"load it with the code in its {export_files.CARD}, or export with --merge"
         warnings.warn(f"{problem}; {remedy}", Notice, stacklevel=2)
-    return _with_card(draft, loading_code.of_adapter(card.task, draft.model, draft.folder, card.base))
+    return _with_card(draft, loading_code.of_adapter(card.task, draft.model, draft.folder, card.base, base_folder))
 
 
 def write_whole_model(draft: Draft, corpus: Corpus, metadata: Mapping[str, str], dtype: torch.dtype | None) -> Draft:
@@ -134,6 +147,7 @@ def _unbuilt_tensors(job: Job, model: Any, sources: dict[str, Source]) -> dict[s
 def _write_companions(draft: Draft, corpus: Corpus) -> None:
     export_files.write_files(draft.job, corpus, draft.model, draft.folder)
     configuration.drop_missing_code(draft.folder)
+    configuration.drop_paths(draft.folder)
     for file in licences.licence_files(draft.job):
         shutil.copyfile(file, draft.folder / file.name)
 
