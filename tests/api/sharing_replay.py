@@ -6,13 +6,14 @@ The host's script runs first and is recorded. The friend's runs afterwards, and 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 import torch
 
-from shoal.api.sharing import training
+from shoal.api.sharing import share, training
 from shoal.job import Job
 from shoal.runtime.scripts import jobs, terms
 
@@ -25,6 +26,7 @@ class Replay:
         host_idle: the steps in which it takes none.
         host_trials: those of them in which it is only measured.
         failures: the reasons for which the host has gone on alone.
+        invites: the friend has an invitation, so its script is tested and may be stopped.
     """
 
     def __init__(self) -> None:
@@ -33,6 +35,7 @@ class Replay:
         self.host_idle: Container[int] = ()
         self.host_trials: Container[int] = ()
         self.failures: list[str] = []
+        self.invites = False
         self.host: ReplayedSteps | None = None
         self.weights: dict[int, list[torch.Tensor]] = {}
         self.reports: dict[int, dict[str, bytes]] = defaultdict(dict)
@@ -47,6 +50,8 @@ class ReplayedSteps:
         self._is_host = replay.host is None
         self.is_shared = not self._is_host
         self.is_over = False
+        self.is_alone = False
+        self._steps = steps
         self.is_closed = False
         self.untimed: list[int] = []
         self.stopped_at: int | None = None
@@ -61,7 +66,8 @@ class ReplayedSteps:
         replay = self._replay
         if self._is_host:
             self._record(step)
-        if step < replay.joins_at or replay.failures:
+        self.is_over = not self._is_host and self.host.stopped_at is not None and step >= self.host.stopped_at
+        if step < replay.joins_at or self.is_alone or self.is_over:
             return None
         self.is_shared = True
         is_trial = self._is_host and step in replay.host_trials
@@ -76,6 +82,7 @@ class ReplayedSteps:
             batch=batch,
             seed=self.host.seed,
             workers=2,
+            members=2,
             lr_factor=0.0 if is_trial else 1.0,
             decay_factor=1.0,
             is_trial=is_trial,
@@ -103,9 +110,12 @@ class ReplayedSteps:
     def go_alone(self, reason: str) -> None:
         self._replay.failures.append(reason)
         self.is_shared = False
+        self.is_alone = True
 
-    def stop_early(self, done: int) -> None:
+    def stop_early(self, done: int, make_report: Callable[[], bytes]) -> None:
         self.stopped_at = done
+        if self._is_host:
+            self._replay.reports[self._steps - 1]["host"] = make_report()
 
     def close(self) -> None:
         self.is_closed = True
@@ -119,6 +129,13 @@ def replay(monkeypatch: pytest.MonkeyPatch) -> Replay:
     replay = Replay()
     monkeypatch.delenv("SHOAL_INVITATION", raising=False)
     monkeypatch.setattr(training, "SharedSteps", lambda _, *parts, **more: ReplayedSteps(replay, *parts, **more))
+    plain_options = share.ShareOptions
+
+    def options(**given) -> share.ShareOptions:
+        is_invited = replay.invites and replay.host is not None
+        return replace(plain_options(**given), invitation="invited" if is_invited else None)
+
+    monkeypatch.setattr(share, "ShareOptions", options)
     return replay
 
 

@@ -41,7 +41,7 @@ def test_a_loop_trains_as_before_until_a_friend_joins_and_both_end_with_one_mode
     plain = group.start("plain", PLAIN=1)
     plain.result()
     losses, alone = host.reports(), plain.reports()
-    joined_at = min(friend.reports())
+    joined_at = min(friend.reports().keys() - {0})  # it tests its loss as step 0
     assert joined_at > 1 and all(losses[step] == alone[step] for step in range(joined_at - 1))
     rows = [script.reports("rows") for script in (host, friend)]
     shared = [step for step in rows[0].keys() & rows[1].keys() if step > joined_at + 8]
@@ -103,6 +103,32 @@ def test_another_rate_is_refused_and_a_killed_friend_returns(group: Group) -> No
     friend.trains_with_a_friend()
     group.pace(0.002)
     assert_equal(host.result(), friend.result())
+
+
+@pytest.mark.slow
+def test_a_summed_loss_is_refused_and_the_host_trains_an_unfrozen_layer_alone(group: Group) -> None:
+    host = group.start("host", "unfreezing_loop.py")
+    invitation = host.invitation()
+    summing = group.start("summing", "unfreezing_loop.py", SUMS=1, **invitation)
+    friend = group.start("friend", "unfreezing_loop.py", **invitation)
+    assert summing.process.wait(DEADLINE_S) == 1 and "dividing a batch changes the gradient of weight" in summing.errors
+    friend.trains_with_a_friend()
+    group.pace(0.001)
+    assert friend.process.wait(DEADLINE_S) == 1 and "table is trained, but was not when" in friend.errors
+    assert host.process.wait(DEADLINE_S) == 0 and "alone from here on" in host.errors
+    saved = torch.load(host.home / "model.pt")
+    assert saved["weight"].item() == pytest.approx(1.0, abs=0.02)
+    assert saved["table"].eq(1 / 16).all() and not (friend.home / "model.pt").exists()
+
+
+@pytest.mark.slow
+def test_a_friend_fails_if_only_the_host_unfreezes_a_layer(group: Group) -> None:
+    host = group.start("host", "unfreezing_loop.py")
+    friend = group.start("friend", "unfreezing_loop.py", FROZEN=1, **host.invitation())
+    friend.trains_with_a_friend()
+    group.pace(0.001)
+    assert friend.process.wait(DEADLINE_S) == 1 and "the host has ended the run, and finishes" in friend.errors
+    assert host.process.wait(DEADLINE_S) == 0 and torch.load(host.home / "model.pt")["table"].eq(1 / 16).all()
 
 
 @pytest.mark.slow

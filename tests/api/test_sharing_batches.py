@@ -70,6 +70,10 @@ def test_a_script_with_large_batches_never_gets_a_single_row() -> None:
     assert Rows(loader, 1, Division.ROWS).at([(7, 8)], 8, 0) == [[7]]
 
 
+def test_a_single_row_that_ends_the_data_counts_once_in_whole_micro_batches() -> None:
+    assert Rows(DataLoader(range(9), batch_size=8), 2, Division.MICRO_BATCHES).at([(1, 2)], 2, 0) == [[8]]
+
+
 def test_a_loader_that_changes_its_batches_is_refused_before_training(replay: Replay) -> None:
     class Normalising(DataLoader):
         def __iter__(self):
@@ -168,13 +172,6 @@ def test_the_short_step_of_an_epoch_says_nothing_about_a_members_speed(replay: R
     replay.joins_at = 4
     shared_batches(DataLoader(range(10), batch_size=4), epochs=2)
     assert replay.host.untimed == [2, 5]
-
-
-def test_a_loop_that_may_rely_on_full_batches_is_warned_before_training(
-    replay: Replay, capsys: pytest.CaptureFixture[str]
-) -> None:
-    shared_batches(DataLoader(range(10), batch_size=4, drop_last=True))
-    assert "batches of fewer than 4 rows once a friend joins" in capsys.readouterr().err
 
 
 def test_a_host_whose_lease_cannot_be_collated_goes_on_alone(replay: Replay) -> None:

@@ -143,6 +143,7 @@ def test_a_scheduler_of_steps_counts_those_that_others_take(replay: Replay) -> N
         return [each.rate for each in parts.seen]
 
     replay.joins_at = 12
+    replay.invites = True
     assert rates()[-3:] == rates()[-3:] == pytest.approx([0.1 * 0.9**step for step in (12, 13, 14)])
 
 
@@ -177,18 +178,16 @@ def test_accelerates_loop_without_friends_is_unchanged(replay: Replay) -> None:
 
 
 @pytest.mark.usefixtures("fresh_accelerate")
-def test_accelerates_loop_takes_whole_micro_batches_and_all_its_updates(
-    replay: Replay, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_accelerates_loop_takes_whole_micro_batches_and_all_its_updates(replay: Replay) -> None:
     replay.joins_at = 4
     replay.host_share = 0.75
+    replay.invites = True
     host = accelerated()
     friend = accelerated()
     assert host.updates == 6
     assert [each.rows for each in host.seen[-3:]] == [[12, 13, 14], [15, 16, 17], [18, 19, 20]]
     assert friend.seen[-1].rows == [21, 22, 23] and friend.seen[-1].rate == host.seen[-1].rate
     assert_equal(host.model.state_dict(), friend.model.state_dict())
-    assert "divide each batch" not in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("fresh_accelerate")
@@ -210,9 +209,7 @@ def counting(**arguments) -> SimpleNamespace:
     return parts
 
 
-def test_a_loop_that_counts_its_batches_gets_as_many_smaller_ones(
-    replay: Replay, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_loop_that_counts_its_batches_gets_as_many_smaller_ones(replay: Replay) -> None:
     replay.joins_at = 0
     replay.host_share = 0.3
     host = counting(accumulation=2)
@@ -220,7 +217,14 @@ def test_a_loop_that_counts_its_batches_gets_as_many_smaller_ones(
     reference = script(dropout=0.0)
     train(reference, [reference.loader.dataset[first : first + 6] for first in (0, 20)])
     torch.testing.assert_close(host.model.state_dict(), reference.model.state_dict())
-    assert capsys.readouterr().err.count("changes a loss that is a sum or that compares the rows") == 1
+
+
+def test_a_friends_loop_that_counts_its_batches_is_tested_in_whole_steps(replay: Replay) -> None:
+    replay.joins_at = 0
+    replay.invites = True
+    host, friend = (counting(accumulation=2) for _ in range(2))
+    assert [len(each.rows) for each in friend.seen] == [10, 10, *[5] * 8]
+    assert_equal(host.model.state_dict(), friend.model.state_dict())
 
 
 def test_accumulation_that_was_not_declared_is_refused_at_the_first_batch(replay: Replay) -> None:

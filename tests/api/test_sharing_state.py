@@ -1,4 +1,4 @@
-"""Members end with the same state, or name the tensor that differs."""
+"""Members end with the same state, or the friend fails and names the tensor that differs."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import shoal
 from api.sharing_groups import assert_equal
 from api.sharing_replay import Replay, replay
 from shoal.api.sharing import state
+from shoal.errors import ShoalError, UserError
 
 pytestmark = pytest.mark.system
 
@@ -48,11 +49,6 @@ def trained(model: Network, after_step: Callable[[int], object] = int, shared: n
     return {**(shared or model).state_dict(), "scale": scale}
 
 
-def unfrozen() -> dict:
-    model = Network()
-    return trained(model, lambda step: step == 3 and model.first.requires_grad_())
-
-
 @pytest.fixture(autouse=True)
 def late_friend(replay: Replay) -> None:
     replay.joins_at = 12
@@ -80,47 +76,110 @@ def test_a_late_friend_takes_the_buffers_when_it_joins() -> None:
     assert counts[:3] == [1, 14, 15]
 
 
-def test_a_layer_that_is_unfrozen_later_ends_equal_and_is_named(capsys: pytest.CaptureFixture[str]) -> None:
-    host = unfrozen()
-    assert_equal(unfrozen(), host)
-    assert not torch.equal(host["first.weight"], Network().first.weight)
-    assert "first.weight (and 1 more) is trained, but was not when sharing began" in capsys.readouterr().err
+def test_buffers_beyond_the_size_of_a_report_end_equal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state, "MOST_BYTES", 0)
+    host = trained(Network())
+    assert_equal(trained(Network()), host)
 
 
-def test_a_tensor_that_is_too_large_to_send_is_named(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(state, "MOST_BYTES", 80)
-    host = unfrozen()
-    friend = unfrozen()
-    assert [name for name in host if not torch.equal(host[name], friend[name])] == ["first.weight"]
-    assert "first.weight differs among the members" in capsys.readouterr().err
+def test_a_friend_fails_if_a_tensor_cannot_be_sent(replay: Replay, monkeypatch: pytest.MonkeyPatch) -> None:
+    replay.invites = True
+    monkeypatch.setattr(state, "MOST_BYTES", 0)
+    monkeypatch.setattr(state, "MOST_LAST_BYTES", 0)
+    trained(Network().eval())
+    with pytest.raises(UserError, match=r"mean differs among the members.*take the model from the host"):
+        trained(Network().eval())
 
 
-def test_a_constant_that_has_always_differed_is_named_unless_by_its_precision(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    for value in (0.123, 0.456):
-        model = Network()
-        model.register_buffer("frequencies", torch.full((4,), value))
-        model.register_buffer("rounded", torch.full((4,), 0.123, dtype=torch.bfloat16 if value > 0.2 else None))
+def test_a_friend_fails_if_a_constant_differs_by_more_than_its_precision(replay: Replay) -> None:
+    def with_constant(value: float, dtype: torch.dtype) -> None:
+        model = Network().eval()
+        model.register_buffer("frequencies", torch.full((4,), value, dtype=dtype))
         trained(model)
-    assert "shoal: frequencies differs among the members" in capsys.readouterr().err
+
+    replay.invites = True
+    with_constant(0.123, torch.float32)
+    with_constant(0.123, torch.bfloat16)
+    with pytest.raises(UserError, match="frequencies differs from the run's, and is not trained"):
+        with_constant(0.456, torch.float32)
 
 
-@pytest.mark.parametrize("is_given", [False, True])
-def test_a_moving_average_is_shared_or_named(capsys: pytest.CaptureFixture[str], is_given: bool) -> None:
-    def with_average() -> dict:
-        model = Network()
-        average = copy.deepcopy(model).requires_grad_(False)
-        shared = nn.ModuleList([model, average]) if is_given else None
-        trained(model, lambda _: average.last.weight.lerp_(model.last.weight.detach(), 0.1), shared)
-        return average.state_dict()
+def with_averages(count: int, *, is_given: bool = False) -> list[dict]:
+    model = Network().eval()
+    averages = [copy.deepcopy(model).requires_grad_(not is_given) for _ in range(count)]
+    shared = nn.ModuleList([model, *averages]) if is_given else None
 
-    host = with_average()
-    friend = with_average()
-    assert torch.equal(host["last.weight"], friend["last.weight"]) is is_given
-    assert ("last.weight of another Network has changed" in capsys.readouterr().err) is not is_given
+    def update(_: int) -> None:
+        for number, average in enumerate(averages, 1):
+            average.last.weight.detach().lerp_(model.last.weight.detach(), 0.1 * number)
+
+    trained(model, update, shared)
+    return [average.state_dict() for average in averages]
+
+
+@pytest.mark.parametrize(("count", "is_given"), [(1, False), (2, True)])
+def test_moving_averages_end_equal(replay: Replay, count: int, is_given: bool) -> None:
+    replay.invites = True
+    host = with_averages(count, is_given=is_given)
+    assert_equal(with_averages(count, is_given=is_given), host)
+
+
+def test_a_friend_fails_if_it_cannot_tell_its_moving_averages_apart(replay: Replay) -> None:
+    replay.invites = True
+    with_averages(2)
+    with pytest.raises(UserError, match=r"a further model's last\.weight differs.*ModuleList"):
+        with_averages(2)
+
+
+def test_a_friend_fails_if_it_has_passed_over_the_step_that_freezes_a_layer(replay: Replay) -> None:
+    def freezing() -> None:
+        model = Network().eval()
+        trained(model, lambda step: step == 5 and model.last.requires_grad_(False))
+
+    replay.invites = True
+    freezing()
+    with pytest.raises(UserError, match="has frozen 0 of the shared parameters, and the run 2"):
+        freezing()
+
+
+def growing(change: str, *, is_shared: bool = True) -> torch.Tensor:
+    """A table that is trained only in the last of four epochs, in which each row occurs once."""
+    model = nn.ModuleDict({"table": nn.Embedding.from_pretrained(torch.zeros(40, 2)), "head": nn.Linear(1, 1)})
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    loader = DataLoader(range(40), batch_size=8, shuffle=True)
+    if is_shared:
+        loader = shoal.share(model, optimizer, loader, epochs=4)
+    table = model["table"].weight
+    for epoch in range(4):
+        if epoch == 3 and change == "unfrozen":
+            table.requires_grad_()
+        elif epoch == 3:
+            table = nn.Parameter(torch.zeros(40, 2))
+            optimizer.add_param_group({"params": [table]})
+        for rows in loader:
+            optimizer.zero_grad()
+            (table[rows].mean() + model["head"].bias.sum()).backward()
+            optimizer.step()
+    return table.detach()
+
+
+@pytest.mark.parametrize("change", ["unfrozen", "added"])
+@pytest.mark.parametrize("joins_at", [12, 17])
+def test_a_host_trains_new_parameters_alone_and_its_friend_fails(replay: Replay, change: str, joins_at: int) -> None:
+    replay.joins_at = joins_at
+    replay.invites = True
+    assert torch.equal(growing(change), growing(change, is_shared=False))
+    assert replay.host.stopped_at == 15
+    with pytest.raises(ShoalError, match=r"the host has ended the run.* is trained, but was not when sharing began"):
+        growing(change)
+
+
+def test_a_friend_that_trains_a_new_parameter_before_its_host_fails(replay: Replay) -> None:
+    replay.invites = True
+    trained(Network().eval())
+    model = Network().eval()
+    with pytest.raises(UserError, match=r"first\.weight is trained, but was not when sharing began"):
+        trained(model, lambda step: step == 14 and model.first.requires_grad_())
 
 
 def test_a_damaged_report_is_left_out_and_the_script_says_what_it_could_not_compare(

@@ -73,15 +73,64 @@ def test_each_checkpoint_has_the_same_buffers_on_all_members(replay: Replay, tmp
         assert_equal(*(load_file(file) for file in tmp_path.glob(f"*/checkpoint-{step}/model.safetensors")))
 
 
-def test_a_friend_that_has_missed_evaluations_says_that_its_best_model_may_differ(
-    replay: Replay, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("is_first_best", [False, True])
+def test_a_friend_ends_with_the_hosts_best_checkpoint_or_fails(
+    replay: Replay, tmp_path: Path, is_first_best: bool
 ) -> None:
     replay.joins_at = 5
+    replay.invites = True
     settings = {"save_strategy": "epoch", "eval_strategy": "epoch", "load_best_model_at_end": True}
-    shared_trainer(tmp_path / "host", **settings).train()
-    assert "missed" not in capsys.readouterr().err
-    shared_trainer(tmp_path / "friend", **settings).train()
-    assert "has missed evaluations up to step 4, so its best model" in capsys.readouterr().err
+    settings |= {"metric_for_best_model": "loss", "greater_is_better": is_first_best}
+    host = shared_trainer(tmp_path / "host", **settings)
+    host.train()
+    friend = shared_trainer(tmp_path / "friend", **settings)
+    if is_first_best:
+        with pytest.raises(UserError, match="the best checkpoint is that of step 4"):
+            friend.train()
+    else:
+        friend.train()
+        assert_equal(host.model.state_dict(), friend.model.state_dict())
+
+
+class Summed(Regression):
+    def forward(self, inputs: torch.Tensor, labels: torch.Tensor) -> dict[str, torch.Tensor]:
+        return {"loss": len(inputs) * super().forward(inputs, labels)["loss"]}
+
+
+def test_a_trainer_with_a_summed_loss_joins_only_for_the_hosts_whole_micro_batches(
+    replay: Replay, tmp_path: Path
+) -> None:
+    def train(micro: int) -> Summed:
+        settings = {"per_device_train_batch_size": micro, "gradient_accumulation_steps": 8 // micro, "max_steps": 2}
+        trainer = shared_trainer(tmp_path, Summed(), **settings)
+        trainer.train()
+        return trainer.model
+
+    replay.joins_at = 0
+    replay.invites = True
+    host = train(4)
+    friend = train(4)
+    assert host.sizes == friend.sizes[-2:] == [4, 4]
+    assert_equal(host.state_dict(), friend.state_dict())
+    with pytest.raises(UserError, match="the micro-batch differs: this script has 2, and the host's has 4"):
+        train(2)
+    with pytest.raises(UserError, match="dividing a batch changes the gradient of layer"):
+        train(8)
+
+
+@pytest.mark.parametrize("bf16", [False, True])
+def test_a_language_model_with_dropout_and_padding_joins_with_another_micro_batch(
+    replay: Replay, tmp_path: Path, bf16: bool
+) -> None:
+    replay.joins_at = 0
+    replay.invites = True
+    lengths = (2, 3, 12, 11, 2, 9, 3, 12)
+    rows = [{"input_ids": [*range(n, n + 12)], "labels": [*range(n, 2 * n), *[-100] * (12 - n)]} for n in lengths]
+    for micro in (8, 4):
+        model = miniature("llama", attention_dropout=0.2).float()
+        settings = {"per_device_train_batch_size": micro, "gradient_accumulation_steps": 8 // micro, "bf16": bf16}
+        shared_trainer(tmp_path, model, rows, max_steps=1, **settings).train()
+    assert replay.reports[0].keys() == {"host", "friend"}
 
 
 def test_only_a_loss_that_is_known_to_be_a_mean_is_divided_by_rows(replay: Replay, tmp_path: Path) -> None:

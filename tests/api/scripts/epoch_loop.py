@@ -1,4 +1,4 @@
-"""A loop over epochs, with batch normalisation, a learned scale outside the model, and a worker for its loader."""
+"""A loop over epochs, with running statistics, a learned scale outside the model, and a worker for its loader."""
 
 import json
 import os
@@ -15,11 +15,13 @@ torch.set_num_threads(1)
 torch.manual_seed(0)
 inputs = torch.randn(400, 8)
 data = TensorDataset(inputs, (inputs[:, 0] * inputs[:, 1] > 0).long())
-model = nn.Sequential(nn.Linear(8, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 2))
+norm = nn.Sequential(nn.Unflatten(1, (2, 32)), nn.InstanceNorm1d(2, track_running_stats=True), nn.Flatten())
+model = nn.Sequential(nn.Linear(8, 64), norm, nn.ReLU(), nn.Linear(64, 2))
 scale = nn.Parameter(torch.ones(()))
 optimizer = torch.optim.AdamW([*model.parameters(), scale], lr=0.01)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.9)
-loader = DataLoader(data, batch_size=16, shuffle=True, num_workers=1, persistent_workers=True)
+workers = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}  # it has no main guard
+loader = DataLoader(data, batch_size=16, shuffle=True, **workers)
 
 loader = shoal.share(model, optimizer, loader, epochs=12, scheduler=scheduler)
 for _ in range(12):

@@ -40,6 +40,7 @@ class Setting:
         paces: of all members. Those that are no `founders` come by an `Arrive` among the `faults`.
         stops: member → when its user presses Ctrl-C.
         breaks_at: the step before which the host's script leaves its loop, and ends the run.
+        parting_report: that of the host's script, when it leaves its loop.
         overrides: of the job, as for ``--set``.
         limit_s: when the members that still run are killed.
     """
@@ -54,6 +55,7 @@ class Setting:
     faults: Sequence[Fault] = ()
     stops: Mapping[str, Sequence[float]] = field(default_factory=dict)
     breaks_at: int | None = None
+    parting_report: bytes = b""
     overrides: Sequence[str] = ()
     keep_s: float = 0.0
     limit_s: float = 1e4
@@ -131,6 +133,7 @@ def simulate(setting: Setting, root: Path) -> Group:
         script = StandIn(
             world, setting.learner(), setting.paces[me], steps=steps, batch=setting.batch, is_shared=is_shared
         )
+        script.parting_report = setting.parting_report if me == setting.host else b""
         launch = Launch(me, script, world.now())
         group.launches.append(launch)
         running = asyncio.get_running_loop().create_task(script.run())

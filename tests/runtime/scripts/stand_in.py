@@ -132,6 +132,7 @@ class StandIn:
 
     Attributes:
         evaluated: steps done → the weights that it has evaluated.
+        parting_report: what it declines orders with.
     """
 
     def __init__(self, world: World, learner: Learner, pace: Pace, *, steps: int, batch: int, is_shared: bool) -> None:
@@ -145,6 +146,7 @@ class StandIn:
         self.vectors = Vectors(*torch.zeros(3, self.weights.size))
         self.channel = WorkerEnd(self.vectors)
         self.is_computing = False
+        self.parting_report = b""
         self.taken: list[Taken] = []
         self.evaluated: dict[int, Tensor] = {}
         self._paid = 0
@@ -181,7 +183,7 @@ class StandIn:
             if self._pace.evaluates_every and self.step % self._pace.evaluates_every == 0 and self.step < self._steps:
                 await self._evaluate()
         while True:
-            follower.decline(self.step)
+            follower.decline(self.step, self.parting_report)
             await self._finish_copies()
             await self.channel.orders.arrived.wait()
 

@@ -97,8 +97,10 @@ def test_a_friend_learns_nothing_from_outdated_weights_unless_the_host_leaves(tm
 
 @pytest.mark.parametrize("friend", [PACE, Pace(row_s=0.1, copy_s=5.0)], ids=["trains", "stands by"])
 def test_a_host_that_leaves_its_loop_ends_the_run_within_a_few_steps(tmp_path: Path, friend: Pace) -> None:
-    group = simulate(replace(PAIR, paces={"a": replace(PACE, copy_s=0.01), "b": friend}, breaks_at=80), tmp_path)
+    paces = {"a": replace(PACE, copy_s=0.01), "b": friend}
+    group = simulate(replace(PAIR, paces=paces, breaks_at=80, parting_report=b"parting"), tmp_path)
     host, other = group.raise_errors().launches
+    assert other.script.channel.reports[PAIR.steps - 1] == {"a": b"parting"}
     assert host.outcome.stopped and other.outcome.stopped and other.outcome.ended_by == "a"
     assert 80 <= host.outcome.step <= 84
     assert other.ended < group.taken("a")[-1].at + 5
@@ -229,6 +231,12 @@ def test_a_friend_whose_weights_are_not_finite_does_not_harm_the_host(
     group = played(tmp_path, learner=partial(Broken, SIZE), overrides=overrides)
     assert min(counted(group)) >= (130 if overrides else 159)
     assert set(rows_from(group, "b", 61)) == {BATCH // 2}
+
+
+def test_a_member_on_standby_gets_the_last_report_of_a_host_that_has_trained_alone(tmp_path: Path) -> None:
+    paces = {"a": replace(PACE, copy_s=0.01), "b": Pace(row_s=0.1, copy_s=5.0)}
+    group = played(tmp_path, paces=paces, parting_report=b"parting")
+    assert group.finishers["b"].script.channel.reports[PAIR.steps - 1] == {"a": b"parting"}
 
 
 def test_reports_reach_all_members_and_the_last_one_comes_with_the_final_model(tmp_path: Path) -> None:

@@ -13,12 +13,12 @@ import torch
 from torch import nn
 
 from shoal.api.sharing.callers import Caller
+from shoal.api.sharing.divisibility import DivisionTest
 from shoal.api.sharing.member import ShareOptions
 from shoal.api.sharing.notes import say
-from shoal.api.sharing.optimizer import Schedule, unwrapped
+from shoal.api.sharing.optimizer import Schedule, rehearsal, unwrapped
 from shoal.api.sharing.reader import is_prepared
 from shoal.api.sharing.rows import Division, Rows
-from shoal.api.sharing.state import ModelCopies
 from shoal.api.sharing.training import Lease, SharedTraining
 from shoal.errors import UserError
 
@@ -54,7 +54,8 @@ class SharedLoop:
         self._prepared_accumulation = getattr(getattr(optimizer, "gradient_state", None), "num_steps", 1)
         self._caller: Caller | None = None
         self._training: SharedTraining | None = None
-        self._copies: ModelCopies | None = None
+        self._testing = ExitStack()
+        """Ends the `DivisionTest`, if the script has only looked at a batch of it."""
         self._count = 0
         self._place = 0
         """That of `step` in the script's epoch."""
@@ -99,7 +100,7 @@ class SharedLoop:
         Args:
             ends_itself: no context manager surrounds the loop, so the run ends with the optimizer's last step.
         """
-        training = self._started(loader)
+        training = yield from self._started(loader)
         if ends_itself:
             training.optimizer.after_step = self._end_if_last
         try:
@@ -119,6 +120,7 @@ class SharedLoop:
 
     def leave(self, *, has_failed: bool = False) -> None:
         """Leave the run. Unless the script `has_failed`, a host that is not done ends it for all."""
+        self._testing.close()
         training = self._training
         if training is None:
             return
@@ -134,7 +136,9 @@ class SharedLoop:
             self._has_left = True
             training.close()
 
-    def _started(self, loader: Any) -> SharedTraining:
+    def _started(self, loader: Any) -> Generator[Any, None, SharedTraining]:
+        """A friend's loop first gets the batches of its `DivisionTest`, which are no steps."""
+        self._testing.close()
         if self._training is not None:
             self._end_pending()
             return self._training
@@ -145,15 +149,25 @@ class SharedLoop:
             raise UserError(f"the loop has only {count:,} steps", key="first_step", value=self.step)
         scheduler = self._schedule.scheduler
         settings = {"the trainer": "a plain loop", "the scheduler": scheduler and type(scheduler).__name__}
-        self._copies = ModelCopies(self._model)
-        self._training = SharedTraining(
-            self._options, self._model, self._optimizer, rows, settings, first=self.step, steps=count
+        training = SharedTraining(
+            self._options, self._model, self._optimizer, rows, settings, first=self.step, steps=count, has_copies=True
         )
-        if getattr(loader.batch_sampler, "drop_last", False) and rows.micro > 1 and not rows.keeps_micro_batches:
-            say(f"in spite of drop_last, the loop gets batches of fewer than {rows.micro} rows once a friend joins")
+        test = DivisionTest(rows, training.weights)
+        if not training.is_host:
+            yield from self._testing.enter_context(closing(self._tested(rows, test)))
+        training.join(is_divisible=test.is_passed)
+        self._training = training
         self._count = count
         self._place = self.step % rows.steps_per_epoch
-        return self._training
+        return training
+
+    def _tested(self, rows: Rows, test: DivisionTest) -> Generator[Any]:
+        """A loop that counts its batches gets each as often as a step needs."""
+        count = rows.accumulation if rows.division is Division.EACH_MICRO_BATCH else 1
+        with closing(test.batches()) as batches:
+            for batch in batches:
+                with rehearsal(self._optimizer, self._schedule.scheduler):
+                    yield from self._leased(rows, Lease([batch] * count, [1] * count))
 
     def _rows(self, loader: Any) -> Rows:
         """Only Accelerate's accumulation can be told to end a step after fewer micro-batches."""
@@ -164,7 +178,7 @@ class SharedLoop:
         return Rows(loader, accumulation, Division.EACH_MICRO_BATCH if is_counted else Division.MICRO_BATCHES)
 
     def _all_epochs(self, loader: Any) -> Iterator[Any]:
-        training = self._started(loader)
+        training = yield from self._started(loader)
         while self.step < self._count and not training.steps.is_over:
             yield from self._steps_of_epoch(training, has_dry_steps=False)
 
@@ -263,5 +277,3 @@ class SharedLoop:
         if self.step == self._count:
             training.steps.load_agreed(self.step)
             training.compare(self.step)
-            if training.steps.is_shared and self._copies is not None:
-                self._copies.note_changes()

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Generator, Sequence
+from contextlib import closing, contextmanager, suppress
+from copy import deepcopy
 from typing import Any
 
 import torch
 
+from shoal.api.sharing.isolation import preserved
 from shoal.api.sharing.notes import say
 
 RATE_TOLERANCE = 0.1
@@ -89,6 +91,19 @@ class SteeredOptimizer:
     def _decouples_decay(self, group: dict[str, Any]) -> bool:
         name = type(self._optimizer).__name__
         return bool(group.get("decoupled_weight_decay")) or "AdamW" in name or "Muon" in name
+
+
+@contextmanager
+def rehearsal(optimizer: torch.optim.Optimizer, scheduler: Any) -> Generator[None]:
+    """A context whose steps change no weight, and after which the schedule is where it was."""
+    groups = [{key: deepcopy(each[key]) for key in each if key != "params"} for each in optimizer.param_groups]
+    try:
+        with preserved(scheduler), closing(SteeredOptimizer(optimizer)) as steered:
+            steered.prepare(lr_factor=0.0, drops_gradients=True)
+            yield
+    finally:
+        for group, settings in zip(optimizer.param_groups, groups, strict=False):
+            group.update(settings)
 
 
 class Schedule:

@@ -67,6 +67,11 @@ class OrderFollower:
         self._copy_s = math.inf
 
     @property
+    def is_free(self) -> bool:
+        """Whether the script trains without waiting for orders. Its reports then reach nobody."""
+        return self._is_free
+
+    @property
     def row_s(self) -> float:
         """As in `Answer`. One slow step, such as the first of a compiled model, says nothing about the speed."""
         times = self._row_times
@@ -141,14 +146,15 @@ class OrderFollower:
             self._weights.load(vectors.local if order.is_agreed else vectors.agreed)
         return True
 
-    def decline(self, done: int) -> None:
-        """Answer the orders that have arrived, for a script that takes no more than `done` steps."""
+    def decline(self, done: int, report: bytes = b"") -> None:
+        """Answer the orders that have arrived, for a script that takes no more than `done` steps. The other members get
+        `report` as its last."""
         self._receive()
         if self._is_free and (self._order is not None or self._recall is not None or self._owes_weights):
             self._is_free = False
-            self._hand_over(done)
+            self._hand_over(done, report)
         elif self._order is not None:
-            self._link.send(self._answer(done, "nothing"))
+            self._link.send(self._answer(done, "nothing"), report)
         self._order = None
 
     def _receive(self) -> None:
@@ -187,12 +193,12 @@ class OrderFollower:
         is_further = self._release is not None and step > self._release.step
         return self._owes_weights and is_further and self._link.now() >= self._hand_over_at
 
-    def _hand_over(self, step: int) -> None:
+    def _hand_over(self, step: int, report: bytes = b"") -> None:
         pause_s = min(self._store() / COPY_SHARE, LONGEST_PAUSE_S)
         self._hand_over_at = self._link.now() + pause_s
         self._recall = None
         self._owes_weights = False
-        self._link.send(self._answer(step, "weights"))
+        self._link.send(self._answer(step, "weights"), report)
 
     def _store(self) -> float:
         """Copy all weights for the worker. Returns the seconds that this has taken."""

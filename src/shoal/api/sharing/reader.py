@@ -12,8 +12,10 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from shoal.api.sharing.isolation import own_randomness, preserved
 from shoal.api.sharing.rows import MicroBatches, Rows
 from shoal.errors import UserError
+from shoal.utils.torch_private import tree_map_only
 
 LOADER_OPTIONS = (
     "collate_fn",
@@ -47,10 +49,14 @@ class _Expected:
 
 
 class BatchReader:
-    def __init__(self, loader: Any) -> None:
-        self._device = getattr(loader, "device", None) if is_prepared(loader) else None
+    """Reads batches of `loader`. Unless it `collates`, it gives the data set's rows as they are."""
+
+    def __init__(self, loader: Any, *, collates: bool = True) -> None:
+        self._device = _device_of(loader) if collates else None
         self._expected = _Expected()
         options = {name: getattr(loader, name) for name in LOADER_OPTIONS}
+        if not collates:
+            options |= {"collate_fn": _unchanged, "pin_memory": False, "num_workers": min(1, loader.num_workers)}
         self._loader = DataLoader(loader.dataset, batch_sampler=self._expected, generator=torch.Generator(), **options)
         self._batches: Iterator[Any] = iter(())
 
@@ -65,11 +71,45 @@ class BatchReader:
                 self._batches = iter(self._loader)
             batches.append(next(self._batches))
             expected.requested.popleft()
-        if self._device is None:
-            return batches
-        from accelerate.utils import send_to_device
+        return [_moved(batch, self._device) for batch in batches]
 
-        return [send_to_device(batch, self._device) for batch in batches]
+
+class SampleBatch:
+    """A micro-batch of `rows` that depends on `seed`. It is read once, so all its parts have the same augmentations."""
+
+    def __init__(self, rows: Rows, seed: int) -> None:
+        self._loader = loader = rows.loader
+        (self._numbers,) = Rows(loader).at([(0, rows.micro)], rows.micro, seed)
+        with preserved(loader), own_randomness():
+            (self._rows,) = BatchReader(loader, collates=False).read([self._numbers])
+
+    def __len__(self) -> int:
+        return len(self._numbers)
+
+    def part(self, places: list[int]) -> Any:
+        """The batch of the rows at `places`. A data set that collates its rows itself is read again."""
+        loader = self._loader
+        with preserved(loader):
+            if not isinstance(self._rows, list) or len(self._rows) != len(self):
+                return BatchReader(loader).read([[self._numbers[place] for place in places]])[0]
+            rows = [tree_map_only(Tensor, Tensor.clone, self._rows[place]) for place in places]  # it may change them
+            return _moved(loader.collate_fn(rows), _device_of(loader))
+
+
+def _unchanged(rows: Any) -> Any:
+    return rows
+
+
+def _device_of(loader: Any) -> torch.device | None:
+    return getattr(loader, "device", None) if is_prepared(loader) else None
+
+
+def _moved(batch: Any, device: torch.device | None) -> Any:
+    if device is None:
+        return batch
+    from accelerate.utils import send_to_device
+
+    return send_to_device(batch, device)
 
 
 def check_batches(rows: Rows) -> None:

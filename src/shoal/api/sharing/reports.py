@@ -25,12 +25,18 @@ class Head(BaseModel):
         trained: the steps that the script has computed.
         rates: that it had set for the step; none if its optimizer skipped the step.
         state: its tensors besides the shared weights; None if they were not due.
+        frozen: the number of shared parameters that it no longer trains.
+        best: the step of the best checkpoint that a Trainer has so far, and its score, of which more is better.
+        alone_because: the reason for which the host ends the run, and trains on alone.
     """
 
     trained: int
     is_host: bool
     rates: list[FiniteFloat]
     state: dict[str, Summary] | None = None
+    frozen: int = 0
+    best: tuple[int, FiniteFloat] | None = None
+    alone_because: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,6 +72,10 @@ class Rows:
         count = self.steps_per_epoch
         return count > 1 and step % count == count - 1 and len(self.dataset) < count * self.batch
 
+    def are_whole(self, positions: int) -> bool:
+        """Whether a member gets the script's own micro-batches, in a run whose steps have so many `positions`."""
+        return self.division is Division.MICRO_BATCHES and positions == self.accumulation
+
     def at(self, spans: Spans, positions: int, seed: int) -> MicroBatches:
         """The rows at `spans`, in a run whose steps have so many `positions`."""
         unit = self.batch // positions
@@ -81,7 +85,7 @@ class Rows:
         present = [kept for part in parts if (kept := [row for row in part if row is not None])]
         if present and self.division is Division.EACH_MICRO_BATCH:
             present = _spread([row for part in present for row in part], self.micro_count(places[0] // self.batch))
-        if self.division is not Division.ROWS and self.micro >= PAIRED_FROM:
+        if self.division is not Division.ROWS and self.micro >= PAIRED_FROM and not self.are_whole(positions):
             present = [part * 2 if len(part) == 1 else part for part in present]
         return present
 

@@ -1,4 +1,4 @@
-"""The tensors of a script besides its shared weights: buffers, and parameters that were frozen at the start.
+"""The tensors of a script besides its shared weights: buffers, frozen parameters, and a moving average of the model.
 
 Each member changes its own. Where they must be equal, all take those of the member that has computed the most steps.
 """
@@ -15,109 +15,123 @@ from inspect import getattr_static
 import torch
 from torch import Tensor, nn
 
-from shoal.api.sharing.notes import say
 from shoal.api.sharing.reports import Report, Summary
-from shoal.api.sharing.weights import TrainableWeights, named_parameters
+from shoal.api.sharing.weights import TrainableWeights, named_parameters, sample
 from shoal.runtime.scripts.terms import are_close
 
 MOST_BYTES = 3_500_000
 """The most that a report holds in tensors. A home's uplink sends it in under two seconds."""
+MOST_LAST_BYTES = 200_000_000
+"""The most that a member sends to all others together after the last step. That takes two minutes from a home."""
 DIGESTED_VALUES = 1 << 16
 COMPARED_VALUES = 8
 DISPATCH = "__torch_dispatch__"
+COPY = "the second model's "
+SEVERAL_COPIES = "a further model's "
+"""The prefixes of the tensors of the model's copies. Members cannot tell several apart, so these do not travel."""
 
 
 class OtherState:
-    """The state of `model` and the parameters of `optimizer`, except for `weights`."""
+    """The state of `model` and the parameters of `optimizer`, except for `weights`.
 
-    def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer, weights: TrainableWeights) -> None:
+    Args:
+        has_copies: the script may have other models with the class and the parameters of `model`. Those that it changes
+            belong to the state, as a moving average does.
+    """
+
+    def __init__(
+        self, model: nn.Module, optimizer: torch.optim.Optimizer, weights: TrainableWeights, *, has_copies: bool
+    ) -> None:
         self._model = model
         self._optimizer = optimizer
         self._shared = {id(parameter) for parameter in weights.named.values()}
+        self._copies: list[tuple[weakref.ref[nn.Module], Mapping[str, str]]] = []
         self._initial = {name: _digest(tensor) for name, tensor in self._tensors().items()}
-        self._named: set[str] = set()
-        """The tensors that a note has named."""
+        if has_copies:
+            self._copies = [(weakref.ref(other), _digests(other)) for other in _copies_of(model)]
 
-    def describe(self) -> tuple[dict[str, Summary], dict[str, Tensor]]:
-        """A summary of each tensor, and copies of those that have changed, from the smallest on, as far as they fit."""
+    def describe(self, *, last_of: int = 0) -> tuple[dict[str, Summary], dict[str, Tensor]]:
+        """A summary of each tensor, and copies of those that have changed, from the smallest on, as far as they fit.
+
+        Args:
+            last_of: the number of members, if this is for the run's last step.
+        """
         tensors = self._tensors()
         summaries = {name: self._summary(name, tensor) for name, tensor in tensors.items()}
         changed = [name for name, summary in summaries.items() if summary.digest]
-        self._note(
-            [name for name in changed if tensors[name].requires_grad],
-            "is trained, but was not when sharing began, so the members do not average it; unfreeze it from the start",
-        )
         copies: dict[str, Tensor] = {}
-        room = MOST_BYTES
+        room = MOST_LAST_BYTES // max(1, last_of - 1) if last_of else MOST_BYTES
         for name in sorted(changed, key=lambda name: tensors[name].nbytes):
             room -= tensors[name].nbytes
-            if room >= 0:
+            if room >= 0 and not name.startswith(SEVERAL_COPIES):
                 copies[name] = tensors[name].detach().to("cpu", memory_format=torch.contiguous_format, copy=True)
         return summaries, copies
 
     def take(self, reports: Sequence[Report]) -> None:
         """Take each tensor from the first of `reports` in which it has changed, if that holds it."""
-        for name, tensor in self._tensors().items():
-            source = next((report for report in reports if _has_changed(report, name)), None)
-            copy = None if source is None else source.tensors.get(name)
-            if copy is not None and copy.shape == tensor.shape:
+        for name, tensor in self._tensors(reports).items():
+            if (copy := _copy_in(reports, name, tensor)) is not None:
                 tensor.detach().copy_(copy)
 
-    def compare(self, reports: Sequence[Report]) -> None:
-        """Name the tensors that still differ from those in `reports`, after `take`."""
-        different = []
-        for name, tensor in self._tensors().items():
-            source = next((report for report in reports if _has_changed(report, name)), None)
-            own = self._summary(name, tensor)
-            if source is not None and name in source.tensors and source.tensors[name].shape == tensor.shape:
-                continue
-            others = [state[name] for report in reports if name in (state := report.head.state or {})]
-            if any(own.digest != other.digest or not are_close(own.values, other.values) for other in others):
-                different.append(name)
-        self._note(different, "differs among the members, and cannot be made equal", kind="different")
+    def differences(self, other: Report, reports: Sequence[Report]) -> list[str]:
+        """The tensors that differ from those of the `other` member, once both have taken those of `reports`."""
+        summaries = other.head.state or {}
+        return [
+            name
+            for name, tensor in self._tensors(reports).items()
+            if name in summaries
+            and _copy_in(reports, name, tensor) is None
+            and not _are_alike(self._summary(name, tensor), summaries[name])
+        ]
 
-    def note_uncompared(self) -> None:
-        """Name the tensors that have changed, when the other members' are unknown."""
-        changed = [name for name, tensor in self._tensors().items() if self._summary(name, tensor).digest]
-        self._note(changed, "could not be compared at the end, and may differ among the members", kind="uncompared")
+    def different_constants(self, other: Report) -> list[str]:
+        """The tensors that neither this member nor the `other` has changed, and that differ."""
+        changed = self.changed()
+        return [name for name in self.differences(other, ()) if name not in changed and not _has_changed(other, name)]
 
-    def _tensors(self) -> dict[str, Tensor]:
-        """They are looked up anew, since a module may replace a buffer, and an optimizer may gain parameters."""
-        everything = {**self._model.state_dict(keep_vars=True), **named_parameters(self._model, self._optimizer)}
+    def changed(self) -> list[str]:
+        return [name for name, tensor in self._tensors().items() if self._summary(name, tensor).digest]
+
+    def _tensors(self, reports: Sequence[Report] = ()) -> dict[str, Tensor]:
+        """They are looked up anew, since a module may replace a buffer, and an optimizer may gain parameters. Quantised
+        layers add entries to the state that describe only this machine's precision."""
+        model = self._model
+        own = {id(each) for each in (*model.parameters(), *model.buffers())}
+        everything = {name: each for name, each in model.state_dict(keep_vars=True).items() if id(each) in own}
+        everything |= named_parameters(model, self._optimizer)
+        copies = self._changed_copies(reports)
+        for other in copies:
+            prefix = COPY if len(copies) == 1 else SEVERAL_COPIES
+            everything |= {prefix + name: each for name, each in other.state_dict().items()}
         return {name: each for name, each in everything.items() if _is_readable(each) and id(each) not in self._shared}
+
+    def _changed_copies(self, reports: Sequence[Report]) -> list[nn.Module]:
+        """A member that has computed no step has changed none. Its only copy is then the one that `reports` have."""
+        alive = [(other, initial) for reference, initial in self._copies if (other := reference()) is not None]
+        if len(alive) == 1 and any(name.startswith(COPY) for report in reports for name in report.head.state or ()):
+            return [alive[0][0]]
+        return [other for other, initial in alive if _digests(other) != initial]
 
     def _summary(self, name: str, tensor: Tensor) -> Summary:
         digest = _digest(tensor)
-        has_changed = tensor.requires_grad or digest != self._initial.get(name)
-        values = [value if math.isfinite(value) else 0.0 for value in _sample(tensor, COMPARED_VALUES).float().tolist()]
-        return Summary(values=values, digest=digest if has_changed else None)
-
-    def _note(self, names: Sequence[str], text: str, *, kind: str = "") -> None:
-        fresh = [name for name in names if kind + name not in self._named]
-        self._named.update(kind + name for name in names)
-        if fresh:
-            say(f"{_first_of(fresh)} {text}")
+        values = [value if math.isfinite(value) else 0.0 for value in sample(tensor, COMPARED_VALUES).float().tolist()]
+        return Summary(values=values, digest=None if digest == self._initial.get(name) else digest)
 
 
-class ModelCopies:
-    """The script's other models with the class and the parameters of `model`, such as its moving average."""
+def _copies_of(model: nn.Module) -> list[nn.Module]:
+    names = [name for name, _ in model.named_parameters()]
+    others = [each for each in gc.get_objects() if type(each) is type(model) and each is not model]
+    return [other for other in others if [name for name, _ in other.named_parameters()] == names]
 
-    def __init__(self, model: nn.Module) -> None:
-        names = [name for name, _ in model.named_parameters()]
-        others = [each for each in gc.get_objects() if type(each) is type(model) and each is not model]
-        self._copies = [
-            (weakref.ref(other), _digests(other))
-            for other in others
-            if [name for name, _ in other.named_parameters()] == names
-        ]
 
-    def note_changes(self) -> None:
-        for reference, initial in self._copies:
-            other = reference()
-            if other is not None and (changed := [name for name, _ in _digests(other).items() - initial.items()]):
-                place = f"of another {type(other).__name__}"
-                hint = "to share that too, pass nn.ModuleList([model, other]) as the model"
-                say(f"{_first_of(sorted(changed))} {place} has changed, and may differ among the members; {hint}")
+def _copy_in(reports: Sequence[Report], name: str, tensor: Tensor) -> Tensor | None:
+    source = next((report for report in reports if _has_changed(report, name)), None)
+    copy = None if source is None else source.tensors.get(name)
+    return copy if copy is not None and copy.shape == tensor.shape else None
+
+
+def _are_alike(one: Summary, other: Summary) -> bool:
+    return one.digest == other.digest and are_close(one.values, other.values)
 
 
 def _has_changed(report: Report, name: str) -> bool:
@@ -125,7 +139,7 @@ def _has_changed(report: Report, name: str) -> bool:
     return summary is not None and summary.digest is not None
 
 
-def _first_of(names: Sequence[str]) -> str:
+def first_of(names: Sequence[str]) -> str:
     return names[0] if len(names) == 1 else f"{names[0]} (and {len(names) - 1:,} more)"
 
 
@@ -141,11 +155,5 @@ def _digests(model: nn.Module) -> Mapping[str, str]:
 
 
 def _digest(tensor: Tensor) -> str:
-    values = _sample(tensor, DIGESTED_VALUES).double()
+    values = sample(tensor, DIGESTED_VALUES).double()
     return hashlib.sha256(values.numpy().tobytes()).hexdigest()[:16]
-
-
-def _sample(tensor: Tensor, most: int) -> Tensor:
-    """An odd stride reaches every column of a matrix whose width is a power of two."""
-    values = tensor.detach().reshape(-1)
-    return values[:: -(-len(values) // most) | 1].cpu()

@@ -7,6 +7,7 @@ While no friend trains with it, the script waits for nothing. Otherwise each ste
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 from shoal.api.sharing.member import POLL_S, LauncherProcess, ShareOptions
 from shoal.api.sharing.notes import say
@@ -32,6 +33,7 @@ class SharedSteps:
 
     Attributes:
         is_over: the run has ended before its last step, so the script should stop.
+        last_report: makes the report with which a script ends a run whose last steps it has taken alone.
 
     Raises:
         UserError: the script cannot be shared.
@@ -57,6 +59,7 @@ class SharedSteps:
         is_shared = not member.is_host or member.home.was_visited
         self._follower = OrderFollower(member, weights, batch=batch, is_shared=is_shared)
         self.is_over = False
+        self.last_report: Callable[[], bytes] = bytes
         self._has_result = False
         self._alone_from: int | None = None
         """The step from which the host's script goes on without the run, if it does."""
@@ -70,6 +73,11 @@ class SharedSteps:
     def is_shared(self) -> bool:
         """Whether the script takes its rows from the run, as it does once a friend has contributed."""
         return self._follower.is_shared if self._alone_from is None else self._step < self._alone_from
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether the host's script has left the run, and goes on without it."""
+        return self._alone_from is not None
 
     def begin(self, step: int) -> Order | None:
         """Load the run's weights for `step`, and return its order. Without one, the step is idle if the script
@@ -120,15 +128,17 @@ class SharedSteps:
             return self._follower.load_agreed(done)
         return self.is_over or not self.is_shared
 
-    def stop_early(self, done: int) -> None:
-        """Stop after `done` steps. A host ends the run for all members, which takes them a step or two. A friend only
-        leaves it."""
+    def stop_early(self, done: int, make_report: Callable[[], bytes]) -> None:
+        """Stop after `done` steps. A host ends the run for all members, which takes them a step or two, and gives them
+        a report as that of the last step. A friend only leaves the run."""
         if self._is_in_run and self.member.is_host and self.member.home.was_visited:
+            report = make_report()
+            self._follower.decline(done, report)
             self.member.end_run()
-            self._decline_orders(done)
+            self._decline_orders(done, report)
 
     def go_alone(self, reason: str) -> None:
-        """Leave the run. The host's script goes on with its own batches."""
+        """Leave the run. The host's script goes on without it."""
         say(f"training alone from here on: {reason}")
         self._alone_from = self._step
         self._order = None
@@ -153,9 +163,9 @@ class SharedSteps:
                 self.member.wait()
         return False
 
-    def _decline_orders(self, done: int) -> None:
+    def _decline_orders(self, done: int, report: bytes) -> None:
         while not self.member.has_ended:
-            self._follower.decline(done)
+            self._follower.decline(done, report)
             self.member.wait()
 
     def _finish(self, done: int) -> None:
@@ -164,7 +174,8 @@ class SharedSteps:
         if self._is_in_run and not (self.is_shared or self.member.is_connected):
             self._has_result = True
         if self._is_in_run:
-            self._decline_orders(done)
+            is_awaited = self._follower.is_free and self.member.home.was_visited
+            self._decline_orders(done, self.last_report() if is_awaited else b"")
             self._take_result(done)
 
     def _take_result(self, done: int) -> None:

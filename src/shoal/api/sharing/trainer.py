@@ -6,8 +6,9 @@ optimizer after a fixed number of micro-batches, so a member's fewer ones are fi
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import wraps
 from typing import Any
 
@@ -15,9 +16,10 @@ import torch
 from torch import Tensor
 from transformers import TrainerCallback
 
+from shoal.api.sharing.agreement import check_best
 from shoal.api.sharing.description import plain
+from shoal.api.sharing.divisibility import DivisionTest
 from shoal.api.sharing.member import ShareOptions
-from shoal.api.sharing.notes import say
 from shoal.api.sharing.optimizer import unwrapped
 from shoal.api.sharing.rows import Division, Rows
 from shoal.api.sharing.settings import trainer_terms
@@ -78,6 +80,13 @@ def _needs_agreed(control: Any) -> bool:
     return control.should_evaluate or control.should_save or control.should_training_stop
 
 
+def _best(arguments: Any, state: Any) -> tuple[int, float] | None:
+    """As `Head.best`, for a Trainer that will end with its best checkpoint."""
+    if not arguments.load_best_model_at_end or state.best_global_step is None or not math.isfinite(state.best_metric):
+        return None
+    return state.best_global_step, state.best_metric if arguments.greater_is_better else -state.best_metric
+
+
 class _MeanLoss:
     """The loss of the steps that a member has computed. The Trainer would count the others as zero."""
 
@@ -104,8 +113,8 @@ class SharingCallback(TrainerCallback):
         self._lease: Lease | None = None
         self._micro_count = 0
         self._mean = _MeanLoss()
-        self._missed: int | None = None
-        """The last step whose evaluation this member has passed over."""
+        self._missed: set[int] = set()
+        """The steps whose evaluations this member has passed over."""
         self._losses: list[Tensor] = []
         self._idle = ExitStack()
         self._get_batch_samples = trainer.get_batch_samples
@@ -129,8 +138,8 @@ class SharingCallback(TrainerCallback):
     def on_train_begin(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         trainer = self._trainer
         self._mean = _MeanLoss()
-        self._missed = None
-        self._training = SharedTraining(
+        self._missed = set()
+        training = SharedTraining(
             self.options,
             trainer.model,
             unwrapped(trainer.optimizer),
@@ -139,6 +148,8 @@ class SharingCallback(TrainerCallback):
             first=state.global_step,
             steps=state.max_steps,
         )
+        training.join(is_divisible=not training.is_host and self._is_divisible(training))
+        self._training = training
 
     def on_step_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         training = self._training
@@ -148,6 +159,7 @@ class SharingCallback(TrainerCallback):
         strategies = [plain(args.save_strategy), plain(args.eval_strategy)]
         ends_epoch = "epoch" in strategies and done % training.rows.steps_per_epoch == 0
         loss = sum(self._losses)
+        training.best = _best(args, state)
         training.end(done - 1, float(loss) if self._lease else 0.0, is_compared=ends_epoch or _needs_agreed(control))
         if self._lease is None or self._lease.counts:
             self._mean.computed += 1
@@ -164,12 +176,27 @@ class SharingCallback(TrainerCallback):
         self._load_agreed_if_due(state, control)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        if args.load_best_model_at_end and self._missed is not None:
-            best = state.best_model_checkpoint or "its last"
-            missed = f"this machine has missed evaluations up to step {self._missed:,}"
-            say(f"{missed}, so its best model, {best}, may differ from the others' in all trained weights")
-        if self._training is not None and state.global_step < state.max_steps:
-            self._training.stop_early(state.global_step)
+        training = self._training
+        assert training is not None
+        if state.global_step < state.max_steps:
+            training.best = _best(args, state)
+            training.stop_early(state.global_step)
+        check_best(_best(args, state), self._missed, training.last_reports, is_host=training.is_host)
+
+    def _is_divisible(self, training: SharedTraining) -> bool:
+        """Run the `DivisionTest`, without the loss scaler, which only steps of the optimizer could adjust."""
+        trainer = self._trainer
+        test = DivisionTest(training.rows, training.weights)
+        with closing(test.batches()) as batches, ExitStack() as changes:
+            changes.callback(setattr, trainer.accelerator, "scaler", trainer.accelerator.scaler)
+            trainer.accelerator.scaler = None
+            trainer.current_gradient_accumulation_steps = 1
+            for batch in batches:
+                (inputs,), targets = self._get_batch_samples(iter([batch]), 1, trainer.args.device)
+                self._training_step(trainer.model_wrapped, inputs, targets)
+                for parameter in training.weights.named.values():
+                    parameter.grad = None
+        return test.is_passed
 
     def _load_agreed_if_due(self, state: Any, control: Any) -> None:
         """Load the agreed weights and state for an evaluation, a checkpoint or the end. The first two are skipped if
@@ -180,7 +207,7 @@ class SharingCallback(TrainerCallback):
         if self._training.steps.load_agreed(state.global_step):
             self._training.compare(state.global_step)
         else:
-            self._missed = state.global_step if control.should_evaluate else self._missed
+            self._missed.add(state.global_step)
             control.should_evaluate = control.should_save = False
 
     def _batches(self, own: Iterator[Any], count: int, *arguments: Any, **keywords: Any) -> Any:

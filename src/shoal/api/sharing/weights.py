@@ -26,6 +26,12 @@ def named_parameters(model: nn.Module, optimizer: torch.optim.Optimizer | None) 
     return named
 
 
+def sample(tensor: Tensor, most: int) -> Tensor:
+    """About `most` values, on the CPU. An odd stride reaches every column of a matrix whose width is a power of two."""
+    values = tensor.detach().reshape(-1)
+    return values[:: -(-len(values) // most) | 1].cpu()
+
+
 class TrainableWeights:
     """The trainable parameters of `model`, and those of `optimizer` outside it, by their names."""
 
@@ -33,6 +39,9 @@ class TrainableWeights:
         parameters = named_parameters(model, optimizer)
         self.named = {name: parameter for name, parameter in parameters.items() if parameter.requires_grad}
         self._model = model
+        self._optimizer = optimizer
+        self._frozen = [parameter for parameter in parameters.values() if not parameter.requires_grad]
+        self._optimized = self._count_optimized()
         self._parameters = [*self.named.values()]
         self._starts = [*accumulate((parameter.numel() for parameter in self._parameters), initial=0)]
         count = self._starts[-1]
@@ -49,6 +58,26 @@ class TrainableWeights:
             for (name, parameter), start in zip(self.named.items(), self._starts, strict=False)
             if name in names and parameter.ndim > 1 and parameter.numel()
         ]
+
+    def newly_trained(self, *, searches_model: bool) -> str | None:
+        """The name of a parameter that is trained by now, but is not in the vector.
+
+        Args:
+            searches_model: also for new modules that the optimizer lacks, which takes longer.
+        """
+        has_changed = self._count_optimized() != self._optimized or any(each.requires_grad for each in self._frozen)
+        if not (has_changed or searches_model):
+            return None
+        known = set(map(id, self._parameters))
+        parameters = named_parameters(self._model, self._optimizer)
+        return next((name for name, each in parameters.items() if each.requires_grad and id(each) not in known), None)
+
+    def count_frozen(self) -> int:
+        """The parameters of the vector that have been frozen since."""
+        return sum(not parameter.requires_grad for parameter in self._parameters)
+
+    def _count_optimized(self) -> int:
+        return sum(len(group["params"]) for group in self._optimizer.param_groups) if self._optimizer else 0
 
     def await_updates(self) -> None:
         """Wait for the work that is queued on the weights' device, by reading one of them."""

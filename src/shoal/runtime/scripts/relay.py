@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Container
 from contextlib import suppress
 
 import torch
@@ -31,15 +32,25 @@ class ReportRelay:
 
     def publish(self, step: int) -> None:
         """Send the report of `step`, which the script has just answered."""
-        world = self._world
         report = self._channel.own_report()
         if step == self._last_step:
             self._last_report = report
         elif report:
-            body = _packed(report)
-            for peer in world.peers:
-                if peer != world.me and peer not in world.members.bypassed:
-                    world.spawn(send_if_there(world, peer, Tag(REPORT, step), body), REPORT)
+            self._send(step, report, left_out=self._world.members.bypassed)
+
+    def publish_parting(self, done: int) -> None:
+        """Send the report, if any, of a script that stops after `done` steps. It counts as the last step's."""
+        if report := self._channel.own_report():
+            self._last_report = report
+            if done <= self._last_step:
+                self._send(self._last_step, report)
+
+    def _send(self, step: int, report: bytes, *, left_out: Container[Peer] = ()) -> None:
+        world = self._world
+        body = _packed(report)
+        for peer in world.peers:
+            if peer != world.me and peer not in left_out:
+                world.spawn(send_if_there(world, peer, Tag(REPORT, step), body), REPORT)
 
     def deliver(self) -> None:
         """Give the script the reports that have arrived."""

@@ -139,6 +139,8 @@ class Script:
             if answer.result == "change":
                 self.change = Change(order.step, order.due)
                 self.relay.publish(order.step)
+            else:
+                self.relay.publish_parting(answer.step)
 
     async def wait(self) -> None:
         """Wait briefly for an answer, and `collect`."""

@@ -122,6 +122,7 @@ class ScriptTrainer(Trainer):
 
     async def finish(self) -> None:
         self._stop_hurrying()
+        self._script.relay.deliver()
 
     def _prepare_step(self, t: int) -> None:
         """No pass reads the bucket, so it stays open, and its rate stays 1."""

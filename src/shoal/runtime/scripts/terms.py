@@ -30,6 +30,8 @@ DATA_TOLERANCE = 0.05
 DIGEST = "the digest of"
 """The names of the data's digests begin with this."""
 TOTAL_BATCH = "the total batch"
+MICRO_BATCH = "the micro-batch"
+"""A friend leaves it out if dividing a batch does not change its gradient."""
 GPUS = "the GPUs"
 """The number that a Trainer uses. It is not compared, but explains a difference in `TOTAL_BATCH`."""
 MOST_BYTES = 1 << 24
@@ -73,8 +75,8 @@ def check(job: Job, own: str | None) -> None:
 
 
 def agree(one: str, other: str) -> bool:
-    """Whether scripts with these encoded terms could train together."""
-    return not any(_differences(_decode(one), _decode(other)))
+    """Whether these encoded terms are those of one script, whose micro-batch may have changed."""
+    return all(name == MICRO_BATCH for name, _ in _differences(_decode(one), _decode(other)))
 
 
 def _differences(here: Terms, there: Terms) -> Iterator[tuple[str, tuple[str, str]]]:
@@ -86,6 +88,8 @@ def _differences(here: Terms, there: Terms) -> Iterator[tuple[str, tuple[str, st
 def _hint(name: str, here: Terms, there: Terms) -> str:
     if name == TOTAL_BATCH and here.get(GPUS, 1) != there.get(GPUS, 1):
         return "a Trainer multiplies its batch by the GPUs that it sees; give each process one, by CUDA_VISIBLE_DEVICES"
+    if name == MICRO_BATCH:
+        return "use the host's, since the loss of this script may depend on it"
     if name == DATA_NUMBERS or name.startswith(DIGEST):
         return "run the same script on the same data, and set a seed before it splits or shuffles the data"
     return "run the same script as the host, on the same data"

@@ -40,6 +40,7 @@ class ScriptLayout(ReplicaLayout):
 
     async def report(self, last: Parts | None, common: MemberReport[Any]) -> MemberReport[MemberState]:
         self._followed_step = None
+        self._script.relay.deliver()
         if len(self._world.peers) > 1 and not self._lineage.is_new:
             (block,) = self._participant(last).blocks
             self._history.move_to(await self._script.recall(self._history.done, block))
