@@ -182,6 +182,25 @@ def test_a_friend_that_trains_a_new_parameter_before_its_host_fails(replay: Repl
         trained(model, lambda step: step == 14 and model.first.requires_grad_())
 
 
+def test_a_friend_may_evaluate_after_the_run_but_only_the_host_trains_on(replay: Replay) -> None:
+    def overrunning(*, trains_on: bool) -> None:
+        model = nn.Linear(2, 1)
+        optimizer = torch.optim.SGD(model.parameters())
+        loader = shoal.share(model, optimizer, DataLoader(torch.ones(16, 2), batch_size=4), epochs=4)
+        for epoch in range(5):
+            for inputs in loader:
+                model(inputs).mean().backward()
+                if epoch < 4 or trains_on:
+                    optimizer.step()
+                optimizer.zero_grad()
+
+    replay.invites = True
+    overrunning(trains_on=True)
+    overrunning(trains_on=False)
+    with pytest.raises(UserError, match="has ended after step 16, but the loop trains on"):
+        overrunning(trains_on=True)
+
+
 def test_a_damaged_report_is_left_out_and_the_script_says_what_it_could_not_compare(
     replay: Replay, capsys: pytest.CaptureFixture[str]
 ) -> None:

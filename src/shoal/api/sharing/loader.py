@@ -10,7 +10,6 @@ from typing import Any, ClassVar
 import torch
 
 from shoal.api.sharing.loop import SharedLoop
-from shoal.api.sharing.notes import say
 
 
 class SharedLoader:
@@ -47,8 +46,7 @@ class SharedLoader:
         if not torch.is_grad_enabled():
             return iter(self._loader)
         if self._run.is_done:
-            say(f"the run has ended after step {self.step:,}, so any further training is this machine's own")
-            return iter(self._loader)
+            return self._run.after_end(self._loader)
         return self._run.epoch(self._loader, ends_itself=True)
 
     @staticmethod

@@ -118,6 +118,25 @@ class SharedLoop:
             if self.is_done:
                 self.leave()
 
+    def after_end(self, loader: Any) -> Iterator[Any]:
+        """The batches of `loader` itself, once the loop `is_done`.
+
+        Raises:
+            UserError: a friend's optimizer steps on them, so its model would no longer be the host's.
+        """
+        ended = f"the run has ended after step {self.step:,}"
+        if self._options.invitation is None:
+            say(f"{ended}, so any further training is this machine's own")
+            yield from loader
+            return
+
+        def refuse(*_: object) -> None:
+            hint = "give shoal.share all of the loop's epochs or steps, in every member's script"
+            raise UserError(f"{ended}, but the loop trains on, so only the host can finish the model", hint=hint)
+
+        with self._optimizer.register_step_pre_hook(refuse):
+            yield from loader
+
     def leave(self, *, has_failed: bool = False) -> None:
         """Leave the run. Unless the script `has_failed`, a host that is not done ends it for all."""
         self._testing.close()
