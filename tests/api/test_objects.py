@@ -155,7 +155,7 @@ def test_a_job_trains_the_tensors_that_the_loaded_model_would(home):
     assert len(names) == 12 and all(".layers.1." in name and "up_proj" not in name for name in names)
     assert not saved_model(adapted_model().merge_and_unload(), None, home).settings
     adapted.get_base_model().model.norm.requires_grad_(True)
-    with pytest.warns(Notice, match=r"model\.norm\.weight has requires_grad"):
+    with pytest.raises(UserError, match=r"model\.norm\.weight has requires_grad"):
         saved_model(adapted, None, home)
 
 

@@ -97,6 +97,9 @@ def training_settings(model: Any, base: Any, tokens: list[str]) -> dict[str, lis
     """The keys of a job that train what `model` would train, and the rows of the added `tokens`.
 
     A model without any trainable parameter was loaded for inference, and says nothing about them.
+
+    Raises:
+        UserError: a model with an adapter also trains parameters outside it.
     """
     parameters = dict(base.named_parameters(remove_duplicate=False))
     trained = [name for name, parameter in parameters.items() if parameter.requires_grad]
@@ -129,8 +132,8 @@ def _in_adapter(trained: list[str], frozen: list[str], adapter: str) -> tuple[li
         return [".".join("default" if part == adapter else part for part in each) for each in parts if adapter in each]
 
     if outside := [name for name in trained if adapter not in name.split(".")]:
-        problem = f"only the adapter is trained, although {outside[0]} has requires_grad"
-        _notice(f"{problem}; name such modules in the adapter's modules_to_save")
+        problem = f"a run trains only the adapter, but {outside[0]} has requires_grad too"
+        raise UserError(problem, key="model", hint="name its module in the adapter's modules_to_save, or freeze it")
     return own(trained), own(frozen)
 
 
