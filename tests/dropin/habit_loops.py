@@ -111,21 +111,19 @@ class Ascent(torch.optim.SGD):
         return super().step()
 
 
-def stranger(rank: int) -> tuple[list[str], float | None]:
-    """A second optimizer that the wrapper was not given, under all-reduce."""
+def stranger(rank: int, mixing: str) -> str:
+    """The error for a second optimizer that the wrapper was not given."""
     model = nn.Sequential(nn.Linear(6, 6), nn.Linear(6, 1)).double()
     known, unknown = (torch.optim.SGD(part.parameters(), lr=0.05) for part in model)
-    with (
-        warnings.catch_warnings(record=True) as warned,
-        DecentralizedDataParallel(model, known, mixing="all-reduce", **WAITS) as ddp,
-    ):
-        warnings.simplefilter("always")
+    with DecentralizedDataParallel(model, known, mixing=mixing, **WAITS) as ddp:
         x, y = Place(rank, 2, [], []).batch(0)
         nn.functional.mse_loss(ddp(x), y).backward()
         known.step()
-        unknown.step()
-        ddp.mean_model()
-        return [str(each.message) for each in warned], ddp.drift
+        try:
+            unknown.step()
+        except UserError as error:
+            return str(error)
+    return "nothing"
 
 
 def told(rank: int, case: str) -> str:

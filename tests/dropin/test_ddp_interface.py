@@ -151,3 +151,36 @@ def test_saving_one_replica_as_the_model_warns_once(loops: Loops) -> None:
     for documented, plain in run(loops, 2, published, "gossip"):
         assert not documented and len(plain) == 1 and "ddp.averaged()" in plain[0]
     assert run(loops, 2, published, "all-reduce") == [([], [])] * 2
+
+
+def kept_mean(rank: int) -> None:
+    model = oracles.model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with wrap(model, optimizer, "gossip") as ddp:
+        best = ddp.mean_model()
+        before = values(best)
+        oracles.steps(ddp, optimizer, rank, range(2))
+        assert oracles.distance(values(ddp.mean_model()), before) > 1e-3
+        assert_close(values(best), before)
+
+
+def test_a_mean_model_keeps_its_weights_when_the_next_is_made(loops: Loops) -> None:
+    run(loops, 2, kept_mean)
+
+
+def ignoring(rank: int, name: str) -> str:
+    model = oracles.model()
+    model.register_buffer("mask", torch.ones(3, dtype=torch.bool))
+    model.register_buffer("rank", torch.tensor(float(rank)))
+    DDP._set_params_and_buffers_to_ignore_for_model(model, [name])
+    try:
+        wrap(model, torch.optim.SGD(model.parameters()), "gossip").close()
+    except UserError as error:
+        return str(error)
+    return "accepted"
+
+
+@pytest.mark.parametrize("name", ["mask", "rank", "0.weight"])
+def test_a_tensor_that_ddp_would_keep_per_process_is_refused(loops: Loops, name: str) -> None:
+    for said in run(loops, 2, ignoring, name):
+        assert ("accepted" if name == "mask" else f"keep {name!r} per process") in said

@@ -41,9 +41,10 @@ def test_replicas_that_have_come_apart_are_averaged_and_it_is_said(loops: Loops)
     assert not silent
 
 
-def test_an_optimizer_that_the_wrapper_does_not_know_is_noticed(loops: Loops) -> None:
-    (said, _), _ = loops.run(2, habit_loops.stranger)
-    assert len(said) == 1 and "'1.weight' and 1 more differ" in said[0] and "was not given" in said[0]
+@pytest.mark.parametrize("mixing", ["gossip", "all-reduce"])
+def test_an_optimizer_that_the_wrapper_does_not_know_is_refused(loops: Loops, mixing: str) -> None:
+    for said in loops.run(2, habit_loops.stranger, mixing):
+        assert "'1.weight' is trained by an optimizer that the wrapper was not given" in said
 
 
 @pytest.mark.parametrize("mixing", ["gossip", "all-reduce"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 import warnings
 from collections import OrderedDict
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -14,7 +15,8 @@ from torch import nn
 from dropin import oracles
 from dropin.loops import Loops
 from dropin.oracles import Values, assert_close, run, values, wrap
-from shoal.errors import ShoalError
+from shoal.dropin.missed_steps import MOST_UPDATES
+from shoal.errors import ShoalError, UserError
 
 pytestmark = pytest.mark.system
 
@@ -126,6 +128,30 @@ def bypassed(rank: int, how: str) -> tuple[list[int], list[str]]:
 def test_steps_that_cannot_be_noticed_are_reported_at_once(loops: Loops, how: str, expected: list[int]) -> None:
     for counts, warned in run(loops, 2, bypassed, how):
         assert counts == expected and all("SGD.step() has not been called" in text for text in warned)
+
+
+def updates_until_refused(rank: int, how: str) -> int:
+    model = oracles.model()
+    given, other = (torch.optim.SGD(model.parameters(), lr=0.01) for _ in range(2))
+    updates = 0
+    with warnings.catch_warnings(action="ignore"), wrap(model, given, "gossip") as ddp, suppress(UserError):
+        while updates < MOST_UPDATES + 10:
+            model.zero_grad()
+            oracles.loss(ddp, rank, 0).backward()
+            updates += 1
+            if how == "by hand":
+                for p in model.parameters():
+                    p.data.sub_(0.01 * p.grad)
+            else:
+                other.step()
+            if how == "inner loop" and updates % 50 == 0:
+                given.step()
+    return updates
+
+
+@pytest.mark.parametrize(("how", "beyond"), [("another", 1), ("by hand", 1), ("inner loop", 10)])
+def test_a_loop_that_never_steps_the_given_optimizer_is_stopped(loops: Loops, how: str, beyond: int) -> None:
+    assert run(loops, 2, updates_until_refused, how) == [MOST_UPDATES + beyond] * 2
 
 
 def sharded_state(rank: int) -> tuple[str, Values, Values]:

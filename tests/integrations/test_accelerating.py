@@ -269,3 +269,17 @@ def test_a_failed_import_names_its_cause(missing: str | None, words: str) -> Non
         raise ModuleNotFoundError("Could not import module", name=missing) from RuntimeError(
             "operator torchvision::nms"
         )
+
+
+def merged(rank: int) -> None:
+    config = peft.LoraConfig(target_modules=["0"], r=2, init_lora_weights=False)
+    model = peft.get_peft_model(oracles.model(), config)
+    with oracles.wrap(model, torch.optim.SGD(model.parameters()), "gossip") as ddp:
+        before = oracles.values(model)
+        plain = ddp.mean_model().merge_and_unload()
+        oracles.assert_close(oracles.values(model), before)
+        torch.testing.assert_close(oracles.loss(plain, rank, 0), oracles.loss(model, rank, 0))
+
+
+def test_merging_an_adapter_into_the_mean_model_leaves_the_training_model_alone(loops: Loops) -> None:
+    run(loops, 2, merged)

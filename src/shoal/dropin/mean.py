@@ -60,12 +60,16 @@ class Mean:
         self._untrained: dict[str, Tensor] = {}  # the means of other parameters, if they differ between workers
         self._buffers: dict[str, Tensor] = {}
         self._different: set[str] = set()
+        self._is_lent = False  # the caller has `_trained`, so the next mean needs other memory
 
     def refresh(self) -> None:
         """Recompute the mean. All processes must call this at the same step."""
         self._count += 1
         model, traits = self._island.model, self._traits
         trained, untrained, buffers = self._in_buckets(), self._outside_buckets(), dict(model.named_buffers())
+        if self._is_lent:
+            self._trained = {}
+            self._is_lent = False
         with torch.inference_mode(False):  # they are written outside the caller's inference mode
             self._trained |= {n: torch.empty_like(held(p)) for n, p in trained.items() if n not in self._trained}
         self._different = differing(self._background, {**untrained, **trained, **buffers})
@@ -159,13 +163,20 @@ class Mean:
                 there[id(p)] = nn.Parameter(means.get(id(p), p.data), p.requires_grad)
             else:  # quantised, with attributes of its own
                 there[id(p)] = p
-        return make_evaluation_copy(model, there)
+        self._is_lent = True
+        twin = make_evaluation_copy(model, there)
+        layer: Any
+        for layer in twin.modules():
+            if hasattr(type(layer), "merge") and hasattr(type(layer), "get_base_layer"):
+                layer.merge = partial(_merge_into_copies, layer)
+        return twin
 
     def state_dict(self) -> dict[str, Any]:
         """The mean, with the training model's keys and tensor types."""
         model = self._island.model
         if not isinstance(self._island, Shards):
             return self.model().state_dict()
+        self._is_lent = True
         own = model.state_dict(keep_vars=True)
         means = {id(p): mean for p, mean in self._parameter_means()}
         means |= {id(b): self._buffers[name] for name, b in model.named_buffers()}
@@ -245,6 +256,14 @@ async def mean_copy(world: World, tensor: Tensor, tag: Tag) -> Tensor:
     return mean
 
 
+def _merge_into_copies(layer: Any, *args: Any, **kwargs: Any) -> Any:
+    """The ``merge`` of a peft layer in the mean model. That writes frozen weights, which the training model shares."""
+    for p in layer.get_base_layer().parameters():
+        if type(p) is nn.Parameter:  # peft replaces quantised ones
+            p.data = p.data.clone()
+    return type(layer).merge(layer, *args, **kwargs)
+
+
 def _pruning_masks(model: nn.Module) -> list[str]:
     """The names of the buffers that `torch.nn.utils.prune` has added."""
     parameters = {name for name, _ in model.named_parameters(remove_duplicate=False)}
@@ -288,7 +307,7 @@ def _mismatch_warning(names: Sequence[str]) -> str:
     return (
         f"parameter {names[0]!r}{more} differ between processes but should be identical: either gradients were "
         "clipped or unscaled before being averaged (a process without a batch must call average_gradients() first), "
-        "or they are trained by an optimizer that the wrapper was not given"
+        "or they are updated without an optimizer"
     )
 
 

@@ -1,10 +1,12 @@
-"""Warns once if the loop trains the parameters without stepping the optimizer that the wrapper was given.
+"""Stops a loop that trains the parameters without stepping the optimizer that the wrapper was given.
 
 Backward passes alone prove nothing, since gradients may accumulate for any number of them. There are two signs:
 
 * Another torch optimizer steps the parameters. torch's global step hook shows this in that very step.
 * They change without any optimizer, as in a hand-written update. One change, followed by a fresh gradient, is also how
   sharpness-aware minimisation begins a step. So this is certain only at the second change, in the third backward pass.
+
+A few such updates between two steps are correct, as in the inner loop of meta-learning, so the first only warns.
 """
 
 from __future__ import annotations
@@ -21,7 +23,11 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from shoal.dropin.digests import digest
 from shoal.dropin.optimizers import layers_of, parameters_of
+from shoal.errors import UserError
 from shoal.utils.torch_private import tensor_version
+
+MOST_UPDATES = 100
+"""Without a step. Up to then, the replicas are no further apart than local SGD lets them be."""
 
 
 @dataclass(slots=True)
@@ -51,11 +57,13 @@ class MissedSteps:
         self._optimizer, self._trains = optimizer, trains
         self._histories: dict[int, _History] | None = {}  # None after the first step
         self._step_due = self._warned = False
+        self._updates = 0  # by other optimizers, since the last step
         self.close = register_optimizer_step_post_hook(self._after_any_step).remove
 
     def step(self) -> None:
         """A step of the optimizer begins."""
         self._histories, self._step_due = None, False
+        self._updates = 0
 
     def gradient(self, p: Tensor) -> None:
         """Autograd has added to the gradient of `p`."""
@@ -64,19 +72,25 @@ class MissedSteps:
             history = self._histories.setdefault(id(p), _History())
             history.add(p)
             if len(history.digests) > 2:
-                self._warn("the parameters are being trained")
+                self._object("the parameters are being trained", updates=len(history.digests) - 1)
 
     def _after_any_step(self, other: Optimizer, args: Any, kwargs: Any) -> None:
-        if not self._step_due or self._warned:
+        if not self._step_due:
             return
         has_updated = any(self._trains(p) and p.grad is not None for p in parameters_of(other))
         if has_updated and self._optimizer not in layers_of(other):  # a wrapper of it may accumulate gradients
-            self._warn(f"another optimizer ({type(other).__name__}) has updated the parameters")
+            self._histories = None
+            self._step_due = False
+            self._updates += 1
+            evidence = f"another optimizer ({type(other).__name__}) has updated the parameters"
+            self._object(evidence, updates=self._updates)
 
-    def _warn(self, evidence: str) -> None:
-        self._histories, self._warned = None, True
-        warnings.warn(
-            f"{evidence}, but {type(self._optimizer).__name__}.step() has not been called, and the processes average "
-            "them only in that step: give the wrapper the optimizer that the loop steps",
-            stacklevel=1,
-        )
+    def _object(self, evidence: str, *, updates: int) -> None:
+        missed = f"{type(self._optimizer).__name__}.step() has not been called"
+        problem = f"{evidence}, but {missed}, and the processes average them only in that step"
+        hint = "give the wrapper the optimizer that the loop steps"
+        if updates > MOST_UPDATES:
+            raise UserError(problem, hint=hint)
+        if not self._warned:
+            self._warned = True
+            warnings.warn(f"{problem}: {hint}", stacklevel=1)

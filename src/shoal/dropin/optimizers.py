@@ -118,3 +118,19 @@ def outside_the_model(optimizer: Optimizer, p: nn.Parameter) -> UserError:
         f"{type(optimizer).__name__} holds a parameter of shape {tuple(p.shape)} that is not in the model",
         hint="create the optimizer from this model's parameters, after model.to(...), or wrap that other model too",
     )
+
+
+def refuse_other_optimizer(model: nn.Module, given: Sequence[Optimizer], stepped: Optimizer, *_: object) -> None:
+    """A hook for the steps of all optimizers.
+
+    Raises:
+        UserError: the one that has `stepped` trains a parameter of `model` that no wrapper synchronises.
+    """
+    if stepped in given:
+        return
+    local = {id(p) for p in parameters_of(stepped) if p.grad is not None and p not in wrapped_parameters}
+    for name, p in model.named_parameters() if local else ():
+        if id(p) in local:
+            problem = f"parameter {name!r} is trained by an optimizer that the wrapper was not given"
+            hint = "pass all of the model's optimizers in a list, or move it into a module that is not wrapped"
+            raise UserError(f"{problem} ({type(stepped).__name__}), so it would differ between processes", hint=hint)

@@ -8,10 +8,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import deepcopy
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from shoal.core.state import Block, Gate, plan_blocks
 from shoal.core.state.wrapped_blocks import wrapped_parameters
@@ -22,7 +24,7 @@ from shoal.dropin.choice import Choice
 from shoal.dropin.digests import anywhere, differing
 from shoal.dropin.island import Island
 from shoal.dropin.mean import LoadedMean, Mean, mean_copy
-from shoal.dropin.optimizers import Places, outside_the_model, places_of
+from shoal.dropin.optimizers import Places, outside_the_model, places_of, refuse_other_optimizer
 from shoal.dropin.resuming import Resuming
 from shoal.dropin.stepping import Numbered, Stepping
 from shoal.errors import UserError
@@ -73,6 +75,7 @@ class Replica:
         about += [("the collective", "auto" if chooses_route else settings.collective)]
         about += [(f"the optimizer of {name}", str(n)) for name, (n, _) in sorted(places.items())]
         self._compare(about)
+        start.refuse_own_tensors(background, model)
         machines = background.call(start.islands(world, machine_name()))
         choice.check_topology(world.peers, machines)
         if init_sync:  # except for parameters that another wrapper trains
@@ -97,6 +100,8 @@ class Replica:
             model.register_load_state_dict_pre_hook(_ModuleHook(self._before_load)),
             model.register_load_state_dict_post_hook(_ModuleHook(self._after_load)),
         ]
+        if self.traits.agrees and len(world.peers) > 1:
+            self._hooks.append(register_optimizer_step_post_hook(partial(refuse_other_optimizer, model, optimizers)))
 
     def _compare(self, about: Sequence[tuple[str, str]]) -> None:
         self.background.call(start.compare(self.background.world, self.island.model, about))

@@ -15,6 +15,7 @@ from shoal.errors import UserError
 from shoal.runtime.step.handshake import Hello, agree, engine
 from shoal.utils.gpu import is_graphed
 from shoal.utils.tensors import held, pieces, to_bytes, write_bytes
+from shoal.utils.torch_private import ignored_by_ddp
 
 
 def refuse_graphs(model: nn.Module) -> None:
@@ -23,6 +24,18 @@ def refuse_graphs(model: nn.Module) -> None:
         if is_graphed(module):
             hint = "wrap the model first, and then call make_graphed_callables"
             raise UserError(f"captured graphs are in {name or 'the model'}", hint=hint)
+
+
+def refuse_own_tensors(background: Background, model: nn.Module) -> None:
+    """Raise `UserError` if the model tells DDP to ignore a tensor that is trained or that differs between processes.
+    Collective."""
+    names = set(ignored_by_ddp(model))
+    ignored = {name: t for name, t in [*model.named_parameters(), *model.named_buffers()] if name in names}
+    if not ignored or len(background.world.peers) == 1:
+        return
+    if own := differing(background, ignored) | {name for name, t in ignored.items() if t.requires_grad}:
+        problem = f"the model tells DDP to keep {min(own)!r} per process, but the wrapper synchronises every tensor"
+        raise UserError(problem, hint="move it into a module that is not wrapped, with an optimizer of its own")
 
 
 async def compare(world: World, model: nn.Module, about: Sequence[tuple[str, str]]) -> None:

@@ -12,7 +12,6 @@ Start it like a DDP script: ``torchrun --nproc-per-node 2 train.py``.
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -38,7 +37,6 @@ from shoal.utils.registry import Chosen
 from shoal.utils.schema import nearest
 from shoal.utils.torch_private import (
     checkpoint_prefix,
-    ignored_by_ddp,
     non_persistent_buffers,
     set_non_persistent_buffers,
 )
@@ -135,8 +133,6 @@ class DecentralizedDataParallel(ddp_interface.Unsupported, nn.Module):
         if not places:
             hint = "unfreeze some first"
             raise UserError("no parameter to train: all the optimizer's parameters are frozen", hint=hint)
-        if ignored_by_ddp(model):
-            warnings.warn(_NOT_IGNORED, stacklevel=2)
         device = _device_of(model)
         ddp_interface.check_device_ids(self._ddp_arguments["device_ids"], device)
         self._input_device = device if self._ddp_arguments["device_ids"] and device.type != "cpu" else None
@@ -323,8 +319,8 @@ class DecentralizedDataParallel(ddp_interface.Unsupported, nn.Module):
     def mean_model(self) -> nn.Module:
         """The mean of all replicas, including buffers, in evaluation mode. Use it to evaluate and export.
 
-        All processes must call this at the same step. The result is a separate model, but the next call overwrites its
-        trained parameters, and it shares the memory of frozen ones: copy it before merging an adapter into them.
+        All processes must call this at the same step. The result is a separate model, which shares the memory of frozen
+        parameters until peft merges an adapter into them.
 
         Raises:
             UserError: the model is sharded and cannot be copied.
@@ -335,10 +331,7 @@ class DecentralizedDataParallel(ddp_interface.Unsupported, nn.Module):
         return self._replica.fresh_mean().model()
 
     def mean_state_dict(self) -> dict[str, Any]:
-        """The state of `mean_model`, sharded like `state_dict`. All processes must call this at the same step.
-
-        The next call overwrites its tensors.
-        """
+        """The state of `mean_model`, sharded like `state_dict`. All processes must call this at the same step."""
         with self._replica.quietly():
             return self._replica.fresh_mean().state_dict()
 
@@ -391,10 +384,6 @@ class DecentralizedDataParallel(ddp_interface.Unsupported, nn.Module):
 
 
 _PLAIN = "copy or save the plain model, its .module, or state_dict()"
-_NOT_IGNORED = (
-    "the parameters and buffers that this model tells DDP to ignore are synchronised like all others: to keep them "
-    "per process, move them into a module that is not wrapped, with an optimizer of its own"
-)
 
 
 def _listed_as_child(keywords: Mapping[str, Any]) -> bool:
