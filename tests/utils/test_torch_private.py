@@ -222,6 +222,7 @@ def test_a_schema_says_what_an_operator_writes() -> None:
 def test_the_compiler_can_be_imported() -> None:
     private.import_compiler()
     assert "torch._dynamo" in sys.modules
+    assert private.is_compiler_imported()
 
 
 def test_the_innermost_saved_tensor_hooks() -> None:

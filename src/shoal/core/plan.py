@@ -32,9 +32,11 @@ __all__ = [
     "ParamSlice",
     "Plan",
     "Prediction",
+    "ReferencePass",
     "Route",
     "Segment",
     "Sync",
+    "TensorSpec",
     "Work",
     "split",
 ]
@@ -239,6 +241,28 @@ class MemorySettings:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class TensorSpec:
+    shape: tuple[int, ...]
+    dtype: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReferencePass:
+    """What the model computed when the run began; see `shoal.core.own_models.reference`.
+
+    Args:
+        results: the loss, followed by projections of the outputs.
+        integers: a digest of the parameters and buffers that kept their values in the pass.
+        draws: a digest of numbers from torch's seeded generator, which differ between some builds.
+    """
+
+    batch: tuple[TensorSpec, ...]
+    results: tuple[float, ...]
+    integers: str
+    draws: str
+
+
 @dataclass(frozen=True, kw_only=True)
 class Plan:
     """Everything that the workers of a run must agree on. A timing-only simulation needs nothing else of the model.
@@ -256,6 +280,7 @@ class Plan:
             was cut.
         found_by: the planner that produced the plan, if the job's planner delegated to others.
         own: worker → its settings, if the workers of a machine were each planned for their own GPU; see `for_worker`.
+        reference: the pass that every worker must reproduce, if the user's own factory builds the model.
     """
 
     routes: tuple[Route, ...]
@@ -275,6 +300,7 @@ class Plan:
     found_by: str = ""
     prediction: Prediction | None = None
     own: Mapping[str, MemorySettings] = field(default_factory=dict)
+    reference: ReferencePass | None = field(default=None, compare=False)
 
     @property
     def pipelined(self) -> bool:
@@ -396,14 +422,15 @@ class Plan:
         return replace(self, routes=tuple(routes))
 
     def digest(self) -> str:
-        """A hash that peers compare before their first exchange. It excludes measured memory and `own` settings,
-        which may differ, and `Costs.nf4_weights`, which earlier plans lack."""
+        """A hash that peers compare before their first exchange. It excludes measured memory, `own` settings and
+        the `reference`, which may differ, and `Costs.nf4_weights`, which earlier plans lack."""
         return self._digest
 
     @cached_property  # a plan grows with its workers, and each simulated worker asks for it
     def _digest(self) -> str:
         shared = self.with_memory_settings() if self.own else self
-        same = replace(shared, costs=replace(self.costs, memory_bytes=0.0, smaller={}, nf4_weights=0))
+        costs = replace(self.costs, memory_bytes=0.0, smaller={}, nf4_weights=0)
+        same = replace(shared, costs=costs, reference=None)
         return hashlib.sha256(same.to_json().encode()).hexdigest()[:16]
 
     def to_json(self) -> str:
@@ -423,8 +450,9 @@ class Plan:
         for key in ("smaller", "nf4_weights"):
             if not raw["costs"][key]:
                 del raw["costs"][key]
-        if not raw["own"]:
-            del raw["own"]
+        for key in ("own", "reference"):
+            if not raw[key]:
+                del raw[key]
         return json.dumps(raw, indent=1, sort_keys=True)
 
     @classmethod

@@ -7,11 +7,11 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from shoal.errors import UserError
 from shoal.utils.imports import call, resolve
+from shoal.utils.randomness import own_randomness
 
 Loss = Callable[[nn.Module, tuple[Tensor, ...]], tuple[Tensor, Any]]
 
@@ -26,9 +26,9 @@ def build(
     within: AbstractContextManager[object] | None = None,
     then: Callable[[nn.Module], nn.Module] = lambda model: model,
 ) -> nn.Module:
-    """Call the factory, with torch's default CPU generator seeded by `seed` and restored afterwards.
+    """Call the factory, with the global generators of torch's CPU, `random` and NumPy seeded, and restored afterwards.
 
-    Equal arguments give bit-identical weights, provided that the factory initialises them from that generator (as
+    Equal arguments give bit-identical weights, provided that the factory initialises them from those generators (as
     `torch.nn.init` does for CPU tensors).
 
     Args:
@@ -37,17 +37,15 @@ def build(
         context: defaults (``vocab``, ``sequence``), passed if the factory has such a parameter and `args` omits it.
         base: the job's folder, which is searched first for the module.
         within: a context manager entered around the call.
-        then: transforms the model, using the same generator.
+        then: transforms the model, using the same generators.
 
     Raises:
         UserError: the factory cannot be found or called with `args`, or does not return a module.
     """
     make = resolve(factory, key="model.factory", base=base)
-    with torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(seed)  # `torch.manual_seed` would reseed accelerators, too
-        with within or nullcontext():
-            model = call(make, args, key="model.args", context=context or {})
-            model = then(model) if isinstance(model, nn.Module) else model
+    with own_randomness(seed), within or nullcontext():
+        model = call(make, args, key="model.args", context=context or {})
+        model = then(model) if isinstance(model, nn.Module) else model
     if not isinstance(model, nn.Module):
         raise UserError(
             f"the factory returned a {type(model).__name__}",

@@ -34,14 +34,18 @@ from shoal.planners._write_out import for_mean_sample
 from shoal.utils import registry
 from shoal.utils.torch_private import BatchNormBase
 
+LEAST_NORMALISED = 8
+"""No smaller micro-batch is chosen for a model with batch normalisation, whose statistics it would spoil."""
+
 
 @dataclass(frozen=True, slots=True)
 class Solution:
-    """A plan, the job with the settings that it needs, and the problem that it solves."""
+    """A plan, the job with the settings that it needs, the problem that it solves, and notes for the user."""
 
     job: Job
     plan: Plan
     problem: Problem
+    notes: tuple[str, ...] = ()
 
     @property
     def step_s(self) -> float:
@@ -55,6 +59,7 @@ class Attempts:
     Args:
         loaded, judge, progress, selective, row_limit: as for `planning.plan` and `planning.fit`.
         is_open: the memory settings that the job does not set may be changed.
+        may_recompute: they may include activation checkpointing.
     """
 
     def __init__(
@@ -65,6 +70,7 @@ class Attempts:
         judge: Judge | None,
         *,
         is_open: bool = True,
+        may_recompute: bool = True,
         progress: Callable[[str], None] = lambda doing: None,
         selective: bool = False,
         row_limit: int = 0,
@@ -82,6 +88,7 @@ class Attempts:
         self.judge = None if self._is_whole else judge
         self.progress = progress
         self._is_open = is_open
+        self._may_recompute = may_recompute
         self._selective = selective
         self._row_limit = row_limit
         self._pose = pose_whole if self._is_whole else pose_cut
@@ -99,7 +106,7 @@ class Attempts:
         attempts.cluster = part
         return attempts
 
-    def of(self, job: Job) -> Attempts:
+    def of(self, job: Job, *, may_recompute: bool = True) -> Attempts:
         """For another job with the same model and data."""
         return Attempts(
             job,
@@ -107,6 +114,7 @@ class Attempts:
             self.loaded,
             self.judge,
             is_open=self._is_open,
+            may_recompute=may_recompute and self._may_recompute,
             progress=self.progress,
             selective=self._selective,
             row_limit=self._row_limit,
@@ -116,7 +124,8 @@ class Attempts:
         key = job.batch.micro, job.plan.recompute
         if key not in self._known:
             self._known[key] = self._pose(job, self._all_devices, self.loaded)[1]
-        return replace(self._known[key], cluster=self.cluster, selective=self._selective)
+        problem = self._known[key]
+        return replace(problem, cluster=self.cluster, selective=self._selective, may_recompute=self._may_recompute)
 
     def first_to_fit(self, rival_s: float = math.inf) -> Solution:
         """The plan for the first of the `settings` that has one.
@@ -164,7 +173,8 @@ class Attempts:
             return [job], [job] if may_offload else []
         largest = micro_size(job, self.cluster) if self._is_whole else job.batch.micro
         sizes = _smaller_micro_batches(job, self.loaded.model, largest)
-        again = [] if self._spreads else [each for size in sizes for each in _checkpointed(size)]
+        recomputes = self._may_recompute and not self._spreads
+        again = [each for size in sizes for each in _checkpointed(size)] if recomputes else []
         offloading = within_longest_row(sizes, self.cluster, self.loaded) if self._is_whole else sizes
         return [*sizes, *again], offloading if may_offload else []
 
@@ -193,7 +203,8 @@ def _smaller_micro_batches(job: Job, model: nn.Module, largest: int) -> list[Job
     """`job`, followed by copies with micro-batches of `largest` / 2, / 4, … unless it sets ``batch.micro``."""
     variants = [job]
     micro = largest // 2
-    least = 2 if any(isinstance(module, BatchNormBase) for module in model.modules()) else 1
+    normalises = any(isinstance(module, BatchNormBase) and module.training for module in model.modules())
+    least = LEAST_NORMALISED if normalises else 1
     while micro >= least and "micro" not in job.batch.model_fields_set:
         variants.append(job.with_values({"batch.micro": micro}))
         micro //= 2

@@ -102,7 +102,8 @@ class Parts:
     def recomputing(self) -> tuple[bool, ...]:
         """The activation checkpointing settings that a device may choose from."""
         problem = self.problem
-        return (False, True) if problem.memory == AUTO and not problem.recompute else (problem.recompute,)
+        is_open = problem.memory == AUTO and problem.may_recompute and not problem.recompute
+        return (False, True) if is_open else (problem.recompute,)
 
     def stay(
         self,

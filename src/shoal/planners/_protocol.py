@@ -62,6 +62,7 @@ class Problem:
             compress a link according to its speed relative to the others.
         anonymous_codecs: `codecs` depends only on speeds, not device names, so equivalent pipelines share results.
         recompute: use activation checkpointing.
+        may_recompute: a device that offloads may choose activation checkpointing for itself.
         blocks: the layers that are checkpointed individually; None checkpoints each stage as a whole.
         selective: a stage recomputes only the `blocks` for whose activations its unused memory does not suffice.
         fill: the mean length of a sample, as a share of the length that `graph` is for.
@@ -94,6 +95,7 @@ class Problem:
     codecs: Callable[[Mapping[Link, float]], Coded] | None = None
     anonymous_codecs: bool = False
     recompute: bool = False
+    may_recompute: bool = True
     blocks: frozenset[str] | None = None
     selective: bool = False
     fill: float = 1.0

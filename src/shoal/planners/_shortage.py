@@ -83,7 +83,7 @@ def _fixes(error: DoesNotFit, job: Job, problem: Problem, *, short: bool) -> Ite
     if state_fits(problem) or (worst.what == "device" and _offloads_state(problem)):
         if problem.micro > 1:
             yield "take smaller micro-batches (batch.micro)"
-        if not problem.recompute and problem.memory != AUTO and not spreads:
+        if problem.may_recompute and not problem.recompute and problem.memory != AUTO and not spreads:
             yield "turn on plan.recompute"
     if worst.what == "device" and job.memory.name not in (AUTO, "window") and not spreads:
         yield 'allow offloading with memory.name = "auto"'

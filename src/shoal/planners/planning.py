@@ -7,7 +7,9 @@ from dataclasses import dataclass, replace
 
 from shoal.cluster import Cluster
 from shoal.core.loading import LoadedJob
+from shoal.core.own_models import recomputation
 from shoal.core.plan import BlockSpec, Plan, Segment
+from shoal.errors import UserError
 from shoal.job import AUTO, Job
 from shoal.planners import _late, data_parallel, sync
 from shoal.planners._attempts import Attempts, Solution
@@ -30,6 +32,7 @@ __all__ = [
     "DoesNotFit",
     "Fitted",
     "Judge",
+    "WrongGradients",
     "fit",
     "plan",
     "pose",
@@ -44,6 +47,10 @@ CLEARLY = 0.9
 """One machine is reported as faster if its step takes at most this fraction of the plan's: estimates are inexact."""
 NOTABLE_S = 60.0
 """A run that loses less time than this needs no warning."""
+
+
+class WrongGradients(UserError):
+    """The job asks for activation checkpointing, which changes the gradients of its model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +107,7 @@ def fit(
             *sync.optimizer_notes(job),
             *sync.count_notes(fitting_job, fitting_plan),
             *fusion_notes(fitting_job, fitting_plan),
+            *solution.notes,
             *_choice_notes(job, fitting_job, fitting_plan),
             *_faster_alone(attempts.posed(fitting_job), fitting_plan, job.run.steps),
         ),
@@ -108,6 +116,28 @@ def fit(
 
 
 def _solved(attempts: Attempts) -> Solution:
+    """The planner's solution, with activation checkpointing only if that gives the model's own gradients."""
+    solution = _proposed(attempts)
+    recomputed = [segment for route in solution.plan.routes for segment in route.segments if segment.recompute]
+    if not recomputed:
+        return solution
+    job = attempts.job
+    by_block = all(not each.ops or (each.span is not None and each.span.by_block) for each in recomputed)
+    obstacle = recomputation.obstacle(job, attempts.loaded, by_block=by_block)
+    if obstacle is None or (job.plan.recompute and not obstacle.is_proven):
+        return solution
+    text = f"activation checkpointing does not suit this model: {obstacle.cause}"
+    if job.plan.recompute and "recompute" in job.plan.model_fields_set:
+        raise WrongGradients(text, key="plan.recompute", value=True, hint="write false, to offload instead")
+    try:
+        solution = _proposed(attempts.of(job.with_values({"plan.recompute": False}), may_recompute=False))
+    except DoesNotFit as error:
+        hint = error.hint or ""
+        raise DoesNotFit(f"{error.problem}; {text}", hint=hint, shortage=error.shortage, memory=error.memory) from None
+    return replace(solution, notes=(text,))
+
+
+def _proposed(attempts: Attempts) -> Solution:
     return fastest_solution(attempts) if has_flag(attempts.job, "compares") else attempts.first_to_fit()
 
 
@@ -197,7 +227,7 @@ def _choice_notes(original: Job, job: Job, plan: Plan) -> list[str]:
     settings: list[str] = []
     if job.batch.micro != original.batch.micro:
         settings.append(f"batch.micro = {job.batch.micro}")
-    if job.plan.recompute != original.plan.recompute:
+    if job.plan.recompute and not original.plan.recompute:
         settings.append("plan.recompute = true (activation checkpointing)")
     if settings and plan.planned_rows:
         settings.append(f"rows of up to {max(plan.planned_rows):,} tokens")

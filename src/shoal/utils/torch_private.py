@@ -268,6 +268,11 @@ def import_compiler() -> None:
     importlib.import_module("torch._dynamo")
 
 
+def is_compiler_imported() -> bool:
+    """Until it is, nothing can have been compiled."""
+    return "torch._dynamo" in sys.modules
+
+
 def mark_dynamic_batch(tensor: Tensor) -> None:
     """Ask ``torch.compile`` for code that takes other sizes in the first dimension of `tensor`, if it can."""
     importlib.import_module("torch._dynamo").maybe_mark_dynamic(tensor, 0)

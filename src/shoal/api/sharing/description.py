@@ -18,11 +18,12 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, get_worker_info
 
-from shoal.api.sharing.isolation import own_randomness, preserved
+from shoal.api.sharing.isolation import preserved
 from shoal.api.sharing.rows import Rows
 from shoal.api.sharing.weights import TrainableWeights
 from shoal.errors import UserError
 from shoal.runtime.scripts.terms import BASE_MODEL, DATA_NUMBERS, DIGEST, Terms
+from shoal.utils.randomness import own_randomness
 
 ADAPTER_SETTINGS = {
     "r": "LoRA's rank",

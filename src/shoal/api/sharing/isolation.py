@@ -13,6 +13,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from shoal.utils.randomness import own_randomness as own_randomness
+
 DEPTH = 5
 """`preserved` follows attributes so far: from a loader to a subset, its data set, and the transforms of that."""
 MOST_ITEMS = 16
@@ -26,21 +28,6 @@ def next_shuffle_seed() -> int:
     with torch.random.fork_rng(devices=[]):
         _, seed = (int(torch.empty((), dtype=torch.int64).random_()) for _ in range(2))
     return seed
-
-
-@contextmanager
-def own_randomness(seed: int = 0) -> Generator[None]:
-    """A context whose random numbers depend on `seed` alone, and which leaves the script's generators unchanged."""
-    states = random.getstate(), np.random.get_state()
-    with torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(seed)
-        random.seed(seed)
-        np.random.seed(seed % 2**32)
-        try:
-            yield
-        finally:
-            random.setstate(states[0])
-            np.random.set_state(states[1])
 
 
 @contextmanager

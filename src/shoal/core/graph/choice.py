@@ -27,6 +27,7 @@ from shoal.core.graph.modules.module_graph import ModuleGraph, module_graph
 from shoal.core.graph.operators.capture import Captured, capture
 from shoal.errors import Notice, UserError
 from shoal.models.losses import ReferenceLoss
+from shoal.utils.randomness import other_generator_states
 from shoal.utils.torch_private import NormBase, custom_function_of, own_buffers
 
 Graph = Captured | ModuleGraph
@@ -141,11 +142,14 @@ def _deviation(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...]) -> Devia
     """How an exported graph would differ from `model`, found by two forward passes; None if it would not."""
     with restored(model), fake_tensors.mode_of(model):
         before = _state(model)
+        generators = other_generator_states(model)
         with _Calls() as training, torch.enable_grad():
             total, _ = total_and_weight(loss, model, batch)
         after = _state(model)
         if (function := _own_backward(total)) is not None:
             return Deviation(f"has a custom backward pass ({function})")
+        if other_generator_states(model) != generators:  # a graph would keep the numbers of its capture
+            return Deviation("draws random numbers that are not from torch's default generator")
         if training.calls["register_hook"]:
             return Deviation("registers hooks on its activations")
         for name, value in before.items():

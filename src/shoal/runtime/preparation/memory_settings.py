@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 from shoal.core.plan import Plan
 from shoal.job import Job
-from shoal.planners.planning import DoesNotFit, Fitted
+from shoal.planners.planning import DoesNotFit, Fitted, WrongGradients
 
 MICRO = ("batch", "micro")
 KEYS = (MICRO, ("plan", "recompute"))
@@ -27,7 +27,7 @@ def fit_resumed(job: Job, stored: Job | None, fit: Callable[[Job], Fitted]) -> F
     inherited = [key for key in KEYS if stored is not None and job.source.flags.get(key) == stored.source.file]
     if not inherited:
         return fit(job)
-    with suppress(DoesNotFit):
+    with suppress(DoesNotFit, WrongGradients):
         fitted = fit(job)
         if all(segment.memory == "resident" for route in fitted.plan.routes for segment in route.segments):
             return fitted

@@ -18,7 +18,8 @@ from shoal.cluster import Cluster
 from shoal.core import loading, resolution
 from shoal.core.checks import with_checked_model
 from shoal.core.loading import with_steps
-from shoal.core.plan import MemorySettings, Plan
+from shoal.core.own_models.reference import reference_pass
+from shoal.core.plan import MemorySettings, Plan, ReferencePass
 from shoal.core.state import matrices
 from shoal.core.state.checkpoint import committed
 from shoal.core.tasks import load_task, with_task
@@ -198,6 +199,7 @@ def prepare(
     _check_generation(fitted.job, fitted.plan)
     _check_all_used(fitted.plan, slots)
     _note_matrices(fitted.job)
+    reference = _reference(fitted.job, requested.folder) if weights else None
 
     prepared = Prepared(
         job=fitted.job,
@@ -211,6 +213,7 @@ def prepare(
     )
     if requested.folder is not None:
         prepared = _resumed(prepared, requested.stored)
+    prepared = replace(prepared, plan=replace(prepared.plan, reference=reference))
     prepared = _stored(prepared, world, with_inputs=weights)
     resolution.end()
     return prepared
@@ -269,6 +272,16 @@ def _note_matrices(job: Job) -> None:
     if getattr(registry.load("optim", job.optimizer.name), "matrices", False):
         text = loading.inspect_job(job, lambda loaded: matrices.describe(loaded.model, job.optimizer.matrices))
         warnings.warn(text, Notice, stacklevel=3)
+
+
+def _reference(job: Job, folder: RunFolder | None) -> ReferencePass | None:
+    """`Plan.reference`. A run that has a checkpoint in `folder` keeps its own, or stays without one."""
+    if folder is None or not committed(folder.checkpoints):
+        with warnings.catch_warnings(action="ignore", category=Notice):  # planning has shown them
+            return located(job, partial(reference_pass, job))
+    with suppress(OSError, TypeError, ValueError):
+        return Plan.from_json(folder.plan.read_text(encoding="utf-8")).reference
+    return None
 
 
 def _run_folder(job: Job, requested: Request, runs: Path, world: World, used: Callable[[Path], int]) -> RunFolder:

@@ -74,7 +74,7 @@ def _replanned(prepared: Prepared, cluster: Cluster) -> Prepared | None:
             fit = fit_checked(reopened(job), cluster, row_limit=row)
     except UserError:
         return None
-    return replace(smaller, job=fit.job, plan=fit.plan)
+    return replace(smaller, job=fit.job, plan=replace(fit.plan, reference=prepared.plan.reference))
 
 
 def _stored(prepared: Prepared) -> Prepared:

@@ -16,7 +16,8 @@ from shoal.core import loading
 from shoal.core.graph.modules.eager import keep_only
 from shoal.core.inputs import with_restored_model
 from shoal.core.loading import LoadedJob
-from shoal.core.plan import BlockSpec, Plan, Sync
+from shoal.core.own_models.reference import refuse_other_model
+from shoal.core.plan import BlockSpec, Plan, ReferencePass, Sync
 from shoal.core.private import own_corpus
 from shoal.core.state import Block, Gate, make_blocks
 from shoal.core.world import Owners, Peer, World
@@ -86,6 +87,7 @@ class Executor:
         step_hooks: makes the hooks of a new trainer.
         transfer_world: makes the view of the world through which activations and gradients are sent.
         note: shows the user a line; it may be called from a computation.
+        reference: that of the run's first plan.
     """
 
     world: World
@@ -94,6 +96,7 @@ class Executor:
     step_hooks: Callable[[Trainer], Sequence[StepHook]]
     transfer_world: Callable[[World, Job, Plan], World]
     note: Callable[[str], None] = field(default=lambda text: None, kw_only=True)
+    reference: ReferencePass | None = field(default=None, kw_only=True)
 
     def assemble(
         self, *, before: Parts | None = None, preloaded: ModelPart | None = None, clients: Sequence[Peer] = ()
@@ -217,6 +220,8 @@ class Executor:
         offload = OffloadManager(self.world, job, self.plan.segments_of(self.world.me))
         spills = self._prunes() and not offload.on_disk
         loaded = loading.unloaded(job) if spills else loading.skeleton(job, within=offload.building())
+        if self.reference is not None:
+            refuse_other_model(loaded, self.reference)
         described = loading.describe(loaded.model, loading.checkpoint_digest(job))
         captured = None
         if self._prunes():

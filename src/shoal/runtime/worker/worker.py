@@ -14,7 +14,7 @@ from typing import Any
 
 from shoal.cluster import Cluster
 from shoal.core.link_codecs import lossy_activation_codecs
-from shoal.core.plan import Plan
+from shoal.core.plan import Plan, ReferencePass
 from shoal.core.privacy.noise import Budget, Ledger
 from shoal.core.world import Peer, World
 from shoal.job import Job
@@ -192,6 +192,7 @@ async def _take_part(
         float16=float16,
         scoring=scoring,
         script=script,
+        reference=plan.reference,
         note=lambda text: run_options.tell(Report(kind="note", fields={"step": history.done, "text": text})),
     )
     run_options = replace(run_options, executor=executor)
@@ -254,6 +255,7 @@ def select_executor(
     float16: own_float16.Float16State | None = None,
     scoring: Scoring | None = None,
     script: Script | None = None,
+    reference: ReferencePass | None = None,
     note: Callable[[str], None] = lambda text: None,
 ) -> Executor:
     """The executor of `plan`, with the job's step hooks. `monitor`, `float16` and `script` are those of a member of an
@@ -278,7 +280,7 @@ def select_executor(
     else:
         executor_class = Executor
     step_hooks = partial(_step_hooks, monitor=monitor, scoring=scoring)
-    return executor_class(world, job, plan, step_hooks, with_transfer_order, note=note)
+    return executor_class(world, job, plan, step_hooks, with_transfer_order, note=note, reference=reference)
 
 
 def _step_hooks(trainer: Trainer, *, monitor: Monitor | None, scoring: Scoring | None) -> list[StepHook]:

@@ -1,6 +1,7 @@
 """Activation checkpointing of a model's repeated layers, for models that are not cut.
 
-Only the layers' inputs are kept. Recomputation draws the same random numbers and does not update running statistics.
+Only the layers' inputs are kept. Recomputation draws the same numbers from torch's generator, and leaves running
+statistics and counters as they are.
 
 Source: Chen, Xu, Zhang and Guestrin, "Training Deep Nets with Sublinear Memory Cost", arXiv 1604.06174.
 """
@@ -49,7 +50,12 @@ def wrapping(modules: Iterable[nn.Module], wrap: Callable[[nn.Module, Forward], 
 def recomputing(model: nn.Module, kept: Collection[nn.Module] = ()) -> AbstractContextManager[None]:
     """Checkpoint the repeated layers of `model`, except those that are `kept`, in a forward pass in this context."""
     parts = [part for part in repeated(model) if part not in kept]
-    return wrapping(parts, lambda part, forward: partial(_checkpointed, part, forward))
+    return wrapping(parts, checkpointed)
+
+
+def checkpointed(part: nn.Module, forward: Forward) -> Forward:
+    """`forward`, which runs `part`, with activation checkpointing."""
+    return partial(_checkpointed, part, forward)
 
 
 def _checkpointed(part: nn.Module, forward: Callable[..., Any], *args: Any, **named: Any) -> Any:
@@ -63,12 +69,14 @@ def _contexts(part: nn.Module) -> tuple[AbstractContextManager[object], Abstract
 
 @contextmanager
 def own_statistics(part: nn.Module) -> Iterator[None]:
-    """In this context a pass writes to copies of the buffers."""
-    before = [(own_buffers(module), dict(own_buffers(module))) for module in part.modules()]
+    """In this context a pass writes to copies of the buffers. Attributes that it assigns are restored afterwards."""
+    modules = [*part.modules()]
+    attributes = [(vars(module), dict(vars(module))) for module in modules]
+    before = [(own_buffers(module), dict(own_buffers(module))) for module in modules]
     for buffers, kept in before:
         buffers.update({name: None if b is None else b.clone() for name, b in kept.items()})
     try:
         yield
     finally:
-        for buffers, kept in before:
-            buffers.update(kept)
+        for now, kept in (*before, *attributes):
+            now.update(kept)
