@@ -12,9 +12,10 @@ import transformers
 
 from shoal import job as jobs
 from shoal.core import loading
-from shoal.errors import Notice, UserError
+from shoal.errors import UserError
 from shoal.models import accuracy, lora
 from shoal.models.losses import IGNORE
+from shoal.runtime.preparation.initial_weights import refuse_other_reference
 from task_jobs import CASES, PREFERENCES, QUESTIONS, write_records
 
 TEXTS = [{"prompt": each["question"], "chosen": f" {each['answer']}", "rejected": " oak"} for each in QUESTIONS]
@@ -108,13 +109,14 @@ def test_without_an_adapter_there_is_no_reference(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_a_continued_adapter_is_not_part_of_the_reference(tmp_path: Path) -> None:
+def test_no_new_run_continues_an_adapter_because_it_is_not_part_of_the_reference(tmp_path: Path) -> None:
     file = CASES["dpo"].write(tmp_path, model__pretrained="adapter")
     base = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "model")
     adapted: Any = peft.get_peft_model(base, peft.LoraConfig(target_modules="all-linear", init_lora_weights=False))
     adapted.save_pretrained(tmp_path / "adapter")
-    with pytest.warns(Notice, match="the reference of DPO is the base model"):
-        loaded = loading.load(jobs.load(file))
+    with pytest.raises(UserError, match="export --merge"):
+        refuse_other_reference(jobs.load(file))
+    loaded = loading.load(jobs.load(file))  # as a stored run is resumed
     total, pairs = loaded.loss(loaded.model, loaded.corpus.train.batch(range(6)))
     wanted = CASES["dpo"].oracle(adapted, tmp_path)[0].item()
     assert (total / pairs).item() == pytest.approx(wanted, abs=1e-5) and abs(wanted - 0.6931) > 0.005

@@ -8,7 +8,6 @@ Source: Rafailov et al., "Direct Preference Optimization", NeurIPS 2023.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -19,7 +18,7 @@ from torch import Tensor, nn
 
 from shoal.data import Corpus
 from shoal.data.tasks.store import Sequences
-from shoal.errors import Notice, UserError
+from shoal.errors import UserError
 from shoal.models import accuracy
 from shoal.models.build import Loss
 from shoal.models.losses import ReferenceLoss
@@ -49,10 +48,6 @@ class Dpo(Policy):
             raise UserError(problem, key="model.task", value=self.name, hint=hint)
         if model.local.wanted:
             raise UserError("DPO cannot train with local losses", key="model.local", hint="leave it out")
-        if model.adapt.initial is not None:
-            problem = "the reference of DPO is the base model, without the adapter that this job continues"
-            hint = "to make the adapted model the reference, write it with `shoal export --merge` and start from that"
-            warnings.warn(f"{problem}; {hint}", Notice, stacklevel=3)
         return PreferenceLoss(model.dpo_beta)
 
     def questions(self, dataset: Any) -> Sequence[Question | None]:

@@ -35,6 +35,7 @@ from shoal.runtime.preparation.checked_plans import fit_checked, located
 from shoal.runtime.preparation.defaults import implied_mixing, open_defaults, whole_or_pooled
 from shoal.runtime.preparation.devices import warn_of_unusable_gpus
 from shoal.runtime.preparation.gpu_choice import on_chosen_gpus, stored_cluster
+from shoal.runtime.preparation.initial_weights import refuse_other_reference, refuse_other_tokenizer
 from shoal.runtime.preparation.memory_settings import inherited_row
 from shoal.runtime.preparation.precision import check_precision, with_members_precision, with_precision
 from shoal.runtime.preparation.resources import Resources, less_launcher, offered, within_limit
@@ -238,6 +239,9 @@ def _with_checked_model(job: Job, requested: Request, world: World, progress: Ca
         progress("checking the model")
     has_state = requested.folder is not None and (world == "open" or committed(requested.folder.checkpoints))
     stored_job = requested.stored if has_state else None  # a fixed-membership run without a checkpoint starts over
+    if stored_job is None:
+        refuse_other_tokenizer(job)
+        refuse_other_reference(job)
     job = located(job, partial(with_checked_model, job, stored=stored_job))
     return located(job, partial(with_steps, job))  # again: records that cannot be packed take more steps
 

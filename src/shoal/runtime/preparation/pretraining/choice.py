@@ -14,10 +14,12 @@ from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.job.model import PRETRAINING
 from shoal.job.paths import absolute
+from shoal.models.trained import sources
 from shoal.runtime.preparation.choices.corpus import choose_corpus, has_ready_tokens
 from shoal.runtime.preparation.choices.draft import Draft, with_value
 from shoal.runtime.preparation.devices import warn_of_unusable_gpus
 from shoal.runtime.preparation.finetuning import draft_for, name_implied_mixing, name_of, stored_jobs_of
+from shoal.runtime.preparation.initial_weights import own_tokenizer, refuse_other_tokenizer
 from shoal.runtime.preparation.job_writing import Setting
 from shoal.runtime.preparation.pretraining import dial as dials
 from shoal.runtime.preparation.pretraining import scaling
@@ -104,6 +106,8 @@ def choose(
 def _new_recipe(draft: Draft, dial: Dial, step_time: StepTime, runs: Path) -> tuple[Recipe, float]:
     """The recipe and its time. The tokenizer is set in `draft`."""
     corpus = _survey(draft.job())
+    if draft.has("model.weights"):
+        _keep_tokenizer(draft)
     vocab = _vocab(draft.job()) if draft.has("data.tokenizer") else None
     if vocab is None and has_ready_tokens(draft.job()):
         hint = "name the one that has made them, such as --tokenizer openai-community/gpt2"
@@ -127,6 +131,22 @@ def _new_recipe(draft: Draft, dial: Dial, step_time: StepTime, runs: Path) -> tu
         filled = dials.filling(dial.time_s or dials.DEFAULT_TIME_S, recipe, step_s)
         recipe = recipe if is_limited_by_corpus and recipe.steps < filled.steps else filled
     return recipe, dials.run_seconds(recipe.steps, step_s)
+
+
+def _keep_tokenizer(draft: Draft) -> None:
+    """Set the tokenizer that ``model.weights`` were trained with, or check the one that the user has named."""
+    job = draft.job()
+    weights = job.model.weights
+    assert weights is not None
+    if draft.has("data.tokenizer"):
+        refuse_other_tokenizer(job)
+    elif own_tokenizer(job) is not None:
+        draft.default("data.tokenizer", Path(weights).parent.as_posix(), "the one beside model.weights")
+    else:
+        sources(job.base / weights)  # a wrong path is the likelier mistake
+        problem = "no tokenizer lies beside them, and they would be useless with a new one"
+        hint = "name the one that they were trained with in --tokenizer"
+        raise UserError(problem, key="model.weights", value=weights, hint=hint)
 
 
 def _parameters_for_time(

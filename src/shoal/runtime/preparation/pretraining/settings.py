@@ -39,7 +39,8 @@ def recipe_for(given: Draft, shape: Shape, tokens: float | None = None) -> Recip
 
 
 def set_model(draft: Draft, shape: Shape) -> None:
-    draft.default("model.factory", PRETRAINING, f"Qwen3 with {count(shape.parameters)} parameters, from random weights")
+    start = "model.weights" if draft.has("model.weights") else "random weights"
+    draft.default("model.factory", PRETRAINING, f"Qwen3 with {count(shape.parameters)} parameters, from {start}")
     draft.default(SHAPE_KEYS["layers"], shape.layers, "the depth, which grows with the width")
     draft.default(SHAPE_KEYS["width"], shape.width, "the width")
     draft.default(SHAPE_KEYS["mlp_width"], shape.mlp_width, "the MLP's width, which completes the size")
