@@ -169,8 +169,10 @@ def test_the_balancing_loss_follows_the_configuration(shoal: Shoal, tmp_path: Pa
         total, count = total + learned * loss, count + learned
     assert_equals_transformers(step, model, total / count)
 
-    staged = simulate(shoal, write_job(tmp_path, plan__name="even"))
-    assert "balancing loss is left out" in staged.messages
+    refused = simulate(shoal, write_job(tmp_path, plan__name="even"))
+    assert refused.run is None
+    assert "balancing loss needs all layers on one device" in refused.messages
+    staged = simulate(shoal, write_job(tmp_path, plan__name="even", model__args__output_router_logits=False))
     assert staged.loss < step.loss - 0.5
     assert_equals_transformers(staged)
 

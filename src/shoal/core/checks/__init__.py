@@ -6,9 +6,16 @@
 
 from shoal.core.checks.settings import (
     check_recomputation,
+    refuse_lost_losses,
     with_checked_execution,
     with_checked_model,
     without_unreachable_losses,
 )
 
-__all__ = ["check_recomputation", "with_checked_execution", "with_checked_model", "without_unreachable_losses"]
+__all__ = [
+    "check_recomputation",
+    "refuse_lost_losses",
+    "with_checked_execution",
+    "with_checked_model",
+    "without_unreachable_losses",
+]

@@ -54,13 +54,21 @@ def with_checked_model(job: Job, *, stored: Job | None = None) -> Job:
 
 def without_unreachable_losses(job: Job) -> Job:
     """`job` without a balancing loss if its planner cuts the model: it needs the routers of all layers at once."""
-    config = published.configuration(job) or job.model.args
-    if not is_checked(job) or not config.get("output_router_logits"):
+    if not _balances(job) or getattr(registry.load("planners", job.plan.name), "whole", False):
         return job
-    if getattr(registry.load("planners", job.plan.name), "whole", False):
-        return job
-    _notify(f"the routers' balancing loss is left out, because it needs all layers on one device; to keep it, {_WHOLE}")
     return job.with_values({"model.args": {**job.model.args, "output_router_logits": False}})
+
+
+def refuse_lost_losses(job: Job, planned: Job) -> None:
+    """Raise a `UserError` if `job` was `planned` `without_unreachable_losses` that it has."""
+    if _balances(job) and not _balances(planned):
+        problem = "the routers' balancing loss needs all layers on one device"
+        hint = f"write model.args.output_router_logits = false to do without it, or {_WHOLE}"
+        raise planned.error("plan.name", problem, hint=hint)
+
+
+def _balances(job: Job) -> bool:
+    return is_checked(job) and bool((published.configuration(job) or job.model.args).get("output_router_logits"))
 
 
 def with_checked_execution(job: Job, planned: Execution) -> Job:

@@ -16,7 +16,7 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.cluster import Cluster
 from shoal.core import loading, resolution
-from shoal.core.checks import with_checked_model
+from shoal.core.checks import refuse_lost_losses, with_checked_model
 from shoal.core.loading import with_steps
 from shoal.core.own_models.reference import reference_pass
 from shoal.core.plan import MemorySettings, Plan, ReferencePass
@@ -195,6 +195,8 @@ def prepare(
     job, cluster = adapted(job, cluster)
     fit_cluster = partial(fit, cluster=cluster)
     fitted = whole_or_pooled(job, fit_cluster, stored=requested.stored) if world == "open" else fit_cluster(job)
+    if requested.stored is None:
+        refuse_lost_losses(job, fitted.job)
     for note in fitted.notes:
         warnings.warn(note, Notice, stacklevel=2)
     _check_generation(fitted.job, fitted.plan)
