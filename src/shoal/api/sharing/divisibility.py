@@ -19,12 +19,12 @@ import torch
 from torch import Tensor
 
 from shoal.api.sharing.constant_noise import ConstantNoise
-from shoal.api.sharing.isolation import own_randomness
 from shoal.api.sharing.notes import say
 from shoal.api.sharing.reader import SampleBatch
 from shoal.api.sharing.rows import Division, Rows
 from shoal.api.sharing.weights import TrainableWeights, sample
 from shoal.errors import UserError
+from shoal.utils.randomness import own_randomness
 
 SAMPLED_VALUES = 1 << 14
 """Of each parameter's gradient."""

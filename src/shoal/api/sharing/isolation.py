@@ -13,8 +13,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from shoal.utils.randomness import own_randomness as own_randomness
-
 DEPTH = 5
 """`preserved` follows attributes so far: from a loader to a subset, its data set, and the transforms of that."""
 MOST_ITEMS = 16

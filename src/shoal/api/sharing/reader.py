@@ -12,9 +12,10 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from shoal.api.sharing.isolation import own_randomness, preserved
+from shoal.api.sharing.isolation import preserved
 from shoal.api.sharing.rows import MicroBatches, Rows
 from shoal.errors import UserError
+from shoal.utils.randomness import own_randomness
 from shoal.utils.torch_private import tree_map_only
 
 LOADER_OPTIONS = (

@@ -12,8 +12,9 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from shoal.api.sharing.isolation import own_randomness, preserved
+from shoal.api.sharing.isolation import preserved
 from shoal.errors import UserError
+from shoal.utils.randomness import own_randomness
 
 Spans = Iterable[Sequence[int]]
 """Ranges of positions in the run's order."""
