@@ -12,6 +12,8 @@ import hub_repositories
 from hub_repositories import parquet_files
 from shoal import job as jobs
 from shoal.core import loading
+from shoal.data.shards import survey
+from shoal.data.shards.readers import pieces_of
 from shoal.errors import Notice, UserError
 from shoal.runtime.preparation import corpus_choices, finetuning
 from shoal.runtime.preparation.choices.corpus import choose_corpus, has_ready_tokens
@@ -70,19 +72,32 @@ def write(files):
 @pytest.mark.parametrize(
     ("record", "fields"),
     [
-        ({"id": 1, "url": "a.org", "text": "cod", "label": "fish"}, ["text"]),
+        ({"id": 1, "url": "a.org", "text": "cod", "label": "fish"}, None),
         ({"title": "cod", "body": PROSE * 3}, ["body"]),
-        ({"output": "cod", "input": "", "instruction": "name a fish"}, ["instruction", "input", "output"]),
+        ({"output": "cod", "input": "", "instruction": "name a fish"}, None),
         ({"dialogue": [{"role": "user", "content": "name a fish"}]}, ["dialogue"]),
         ({"input_ids": [4, 5], "attention_mask": [1, 1], "labels": [4, 5]}, ["input_ids", "attention_mask"]),
-        ({"input_ids": [4, 5], "text": "cod"}, ["text"]),
+        ({"input_ids": [4, 5], "text": "cod"}, None),
     ],
 )
 def test_pretraining_finds_the_text_of_records(record, fields):
     write_records(Path("a.jsonl"), [record] * 3)
     job = for_pretraining("a.jsonl")
     assert (job.data.source, job.data.fields) == ("shards", fields)
-    assert has_ready_tokens(job) == ("input_ids" in fields)
+    assert has_ready_tokens(job) == ("attention_mask" in record)
+
+
+def test_pretraining_matches_names_and_marks_for_each_record():
+    first = [{"header": 1}, *({"text": text} for text in TEXTS * 3)]
+    later = [{"Text": "cod"}, {"content": "oak"}, {"text": "fish", "train": False}]
+    write({"texts/README.md": PROSE, "texts/make.py": "print()"})
+    write_records(Path("texts/a.jsonl"), first + later)
+    write_records(Path("texts/b.csv"), [{"content": "swims"}])
+    job = for_pretraining("texts")
+    found = survey(job.data.files, job.base, fields=job.data.fields, held_out=0.0)
+    parts = [part for each in found.train for part in each.shard.parts]
+    read = [piece.content.decode() for part in parts for piece in pieces_of(part, found.reading)]
+    assert sorted(read) == sorted([*TEXTS * 3, "cod", "oak", "swims"])
 
 
 def test_pretraining_refuses_data_without_text():
@@ -216,7 +231,7 @@ def test_finetune_shards_only_many_records_of_raw_text(monkeypatch, records, lar
 def test_pretraining_pins_a_dataset_and_a_resumed_run_needs_no_hub(hub, monkeypatch):
     job = for_pretraining("zoo/web:30")
     assert job.data.files == [f"zoo/web@{hub.repositories['zoo/web'].head}:default:train:30"]
-    assert job.data.fields == ["text"] and not has_ready_tokens(job)
+    assert job.data.fields is None and not has_ready_tokens(job)
     hub.repositories["zoo/web"].commit(parquet_files([[4, 5]], files=1, rows_per_group=5, column="input_ids"))
     assert has_ready_tokens(for_pretraining("zoo/web"))
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)

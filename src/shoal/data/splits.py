@@ -7,6 +7,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import islice
 from pathlib import Path
 
 from shoal.data import documents, formats
@@ -15,7 +16,7 @@ from shoal.data.decoding import BYTES
 from shoal.data.file_kinds import is_auxiliary
 from shoal.data.formats import workbook
 from shoal.data.listing import IsData, Listing, is_content, is_table, list_files
-from shoal.data.token_arrays import is_index, is_token_array
+from shoal.data.token_arrays import arrays_among, is_index, is_token_array
 from shoal.errors import UserError
 
 SPLIT_NAMES = {
@@ -26,6 +27,9 @@ SPLIT_NAMES = {
 """The words by which the `datasets` library recognises a split in the name of a file or folder."""
 LEAST_REPRESENTED = 0.9
 """The share of the training bytes to which a validation split must belong, if it is to be the held-out data."""
+FEW_TEXTS = 2
+SMALL_SHARE = 0.02
+"""So few texts with at most this share of the records' bytes only accompany them, as a script that has made them."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,12 +39,14 @@ class Splits:
     Args:
         skipped: the reason for each file.
         inputs: the files of each entry of ``data.files``.
+        records: they were chosen as files of records.
     """
 
     train: Sequence[Path]
     validation: Sequence[Path] = ()
     skipped: dict[Path, str] = field(default_factory=dict)
     inputs: Mapping[str, Sequence[Path]] = field(default_factory=dict, compare=False)
+    records: bool = False
 
     @cached_property
     def root(self) -> Path:
@@ -104,7 +110,7 @@ def find_splits(
     `represents` the data, unless `validation` is given or `held_out` is 0. A file that is named in full is always read.
 
     Args:
-        records: the files hold records; None if that depends on whether all can. Plain texts have splits only if every
+        records: the files hold records; None leaves that to `are_records`. Plain texts have splits only if every
             file belongs to one, because source code has files named ``train.py`` and ``test.py``.
 
     Warns:
@@ -122,7 +128,8 @@ def find_splits(
     if not train:
         hint = "name other files, or leave it out to hold out a share of data.files"
         raise UserError("it names every file of data.files", key="data.validation", value=validation, hint=hint)
-    records = all(map(formats.reader, train)) if records is None else records
+    if records is None:
+        records = all(map(formats.reader, train)) or are_records(listing.files)
     named = {listing.inputs[name][0] for name in files if os.path.isfile(base / os.path.expanduser(name))}
     workbooks = _spare_workbooks(train, named) if records else {}
     train = [path for path in train if path not in workbooks]
@@ -135,10 +142,21 @@ def find_splits(
     apart = {*held}
     skipped = {path: f"the {split} split" for path, split in others.items() if path not in apart}
     inputs = {pattern: paths for pattern, paths in listing.inputs.items() if not apart.issuperset(paths)}
-    splits = Splits(train=train, validation=held, skipped=skipped | workbooks, inputs=inputs)
+    splits = Splits(train=train, validation=held, skipped=skipped | workbooks, inputs=inputs, records=records)
     if records:
         splits.check_inputs(lambda path: formats.reader(path) is not None, "a file of records")
     return splits
+
+
+def are_records(paths: Sequence[Path]) -> bool:
+    """Whether the records among these files are clearly the data, and neither plain texts nor arrays of tokens."""
+    tables = [path for path in paths if formats.reader(path) and not formats.is_metadata(path)]
+    if not tables or arrays_among(paths):
+        return False
+    others = (path for path in paths if is_content(path) and not formats.reader(path))
+    texts = [*islice(filter(documents.looks_like_text, others), FEW_TEXTS + 1)]
+    table_bytes = sum(map(os.path.getsize, filter(is_table, tables)))
+    return len(texts) <= FEW_TEXTS and sum(map(os.path.getsize, texts)) <= SMALL_SHARE * table_bytes
 
 
 def find_files(

@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 
 from pydantic import Field
 
-from shoal.data import documents, formats, token_arrays, tokens
+from shoal.data import documents, token_arrays, tokens
 from shoal.data.accounting import Accounting
 from shoal.data.listing import list_files
 from shoal.data.shards import duplicates, grouping, readers, unpacking
@@ -189,7 +189,7 @@ def _splits(
         listing.warn(base)
         return Splits(train=[], validation=listing.files)
     splits = find_splits(files, validation, base, held_out=held_out, records=True if reading.fields else None)
-    if reading.fields or all(map(formats.reader, splits.train)):
+    if splits.records:
         return splits
     if reading.encoding is not None or not (arrays := token_arrays.arrays_among(splits.train)):
         splits.check_texts(reading.encoding)
@@ -205,7 +205,7 @@ def _survey(
     key: str, splits: Splits, remote: tuple[Sequence[str], Sequence[str]], reading: Reading, share: float
 ) -> Survey:
     total_bytes = sum(path.stat().st_size for path in (*splits.train, *splits.validation))
-    records = reading.fields is not None or all(map(formats.reader, splits.train))
+    records = splits.records or not splits.train
     arrays = reading.encoding is None and bool(splits.train) and all(map(token_arrays.is_token_array, splits.train))
     size = shard_bytes(total_bytes)
     may_be_large = total_bytes * unpacking.USUAL_COMPRESSION > SMALL_BYTES

@@ -20,13 +20,13 @@ from shoal.data.record_texts import Records
 from shoal.data.records import Forms
 from shoal.data.records.names import ANSWERS
 from shoal.data.shards.hub import used_files
-from shoal.data.splits import Splits, find_files, find_splits, represents, split_of
+from shoal.data.splits import FEW_TEXTS, Splits, are_records, find_files, find_splits, represents, split_of
 from shoal.data.tasks.fields import LABELS
 from shoal.data.tokenizer import RENDERING
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.model import NEXT_TOKEN
-from shoal.runtime.preparation.data_contents import FEW_TEXTS, Choices, Command, Contents, opened, shown
+from shoal.runtime.preparation.data_contents import Choices, Command, Contents, opened, shown
 from shoal.utils.text import plural
 
 SHARDS = "shards"
@@ -49,20 +49,20 @@ def takes_shards(job: Job) -> bool:
     return is_causal and is_plain and not job.data.private
 
 
-def is_corpus(job: Job, contents: Contents, *, are_records: bool) -> bool:
+def is_corpus(job: Job, contents: Contents, *, has_records: bool) -> bool:
     """Whether a fine-tuning job reads its local files as shards: plain text, ready tokens, or many texts in records.
 
     Raises:
         UserError: they are ready tokens, which this job cannot take.
     """
-    samples = samples_of(job, with_files=are_records)
+    samples = samples_of(job, with_files=has_records)
     is_tokenised = bool(arrays_of(job, contents.paths)) or any(has_ids(job, sample) for sample in samples)
     if not takes_shards(job):
         if is_tokenised:
             problem = "these are ready tokens, which only a text generator learns, without rewards or private data"
             raise UserError(problem, key="DATA", hint="name the text from which they were made")
         return False
-    if is_tokenised or not are_records:
+    if is_tokenised or not has_records:
         return True
     return contents.table_bytes >= LARGE_BYTES and bool(samples) and all(is_raw_text(job, each) for each in samples)
 
@@ -125,7 +125,7 @@ def shard_choices(job: Job, command: Command) -> Choices:
         files = plural(sum(len(listing.files) for listing in listings), "file")
         if any(used_files(listing) != listing.files for listing in listings):
             files = f"{sum(len(used_files(listing)) for listing in listings):,} of {files}"
-        return _of_records(job, f"{files} on the Hub, read as the run needs them", with_files=False)
+        return _of_records(job, f"{files} on the Hub, read as the run needs them", [])
     if arrays := arrays_of(job, contents.paths):
         return {"data.source": (SHARDS, f"{plural(len(arrays), 'file')} of ready tokens")}
     if contents.has_only_images:
@@ -133,14 +133,19 @@ def shard_choices(job: Job, command: Command) -> Choices:
         hint = "name text; `shoal finetune` trains an image model on them"
         raise UserError("these are images, and a language model reads text", key="DATA", hint=hint)
     if contents.holds_records(job, local, command):
-        return _of_records(job, f"{plural(len(contents.tables), 'file')} of records", with_files=True)
+        return _of_records(job, f"{plural(len(contents.tables), 'file')} of records", contents.paths)
     return {"data.source": (SHARDS, f"{plural(contents.text_count, 'file')} of plain text")}
 
 
-def _of_records(job: Job, reason: str, *, with_files: bool) -> Choices:
+def _of_records(job: Job, reason: str, paths: Sequence[Path]) -> Choices:
+    """``data.fields`` would apply to all records, so they are set only if the corpus cannot be read without."""
     choices: Choices = {"data.source": (SHARDS, reason)}
-    samples = samples_of(job, with_files=with_files)
+    samples = samples_of(job, with_files=bool(paths))
     found = {tuple(record_texts.text_fields(each.records, each.name, job.data.fields)): each for each in samples}
+    has_names = bool(samples) and all(record_texts.have_known_names(each.records) for each in samples)
+    if job.data.fields is None and has_names and (not paths or are_records(paths)):
+        fields, sample = next(iter(found.items()))
+        return {"data.source": (SHARDS, f"{reason}, with {', '.join(fields)}: {_purpose(fields, sample.records)}")}
     if len(found) > 1:
         places = " and ".join(f"{sample.name} in {', '.join(fields)}" for fields, sample in [*found.items()][:2])
         raise UserError(f"the text is in different fields: that of {places}", key="DATA", hint="name only one kind")
@@ -151,8 +156,7 @@ def _of_records(job: Job, reason: str, *, with_files: bool) -> Choices:
 
 def _purpose(fields: Sequence[str], records: Records) -> str:
     if record_texts.has_ids(records, fields):
-        has_labels = any("labels" in record for record in records)
-        return "ready tokens" + '; all are learned, whatever "labels" says' * has_labels
+        return "ready tokens"
     if len(fields) == 1 and all(isinstance(record.get(fields[0]) or "", str) for record in records):
         return "the text of each record"
     return "each record is learned as one text; `shoal finetune` would learn only its answers"

@@ -15,7 +15,7 @@ from shoal.data.accounting import is_empty
 from shoal.data.file_kinds import is_auxiliary, is_settings
 from shoal.data.listing import IsData, Listing, is_content, is_table, list_files
 from shoal.data.records import Forms
-from shoal.data.splits import find_files
+from shoal.data.splits import FEW_TEXTS, SMALL_SHARE, are_records, find_files
 from shoal.data.tasks import fields
 from shoal.data.tasks.fields import Records
 from shoal.data.tasks.image_folders import FORMATS as IMAGE_FORMATS
@@ -26,9 +26,6 @@ COMPARED_FILES = 16
 """Files whose fields are compared. Files whose names differ only in numbers count as one."""
 INSPECTED = 4
 """Files of each suffix whose beginning is read, to tell text from binary data."""
-FEW_TEXTS = 2
-SMALL_SHARE = 0.02
-"""So few texts with at most this share of the records' bytes only accompany them, as a script that has made them."""
 _LISTED = 3
 """Files of one suffix that a command names singly."""
 
@@ -106,8 +103,7 @@ class Contents:
         if not self.tables:
             self._check_ignored_tables(job, command)
             return False
-        has_little_text = len(self.texts) <= FEW_TEXTS and _size(self.texts) <= SMALL_SHARE * self.table_bytes
-        if has_little_text or job.data.fields is not None:
+        if not self.texts or job.data.fields is not None or are_records(self.paths):
             return True
         self._refuse_both(self.tables, job, data, command)
         return False

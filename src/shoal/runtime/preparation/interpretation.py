@@ -122,7 +122,7 @@ def _source(job: Job, invocation: Invocation, saved: str) -> Choices:
         hint = 'name an image model, such as "microsoft/resnet-50"'
         raise UserError("these are images, and the model reads text", key="DATA", hint=hint)
     are_records = contents.holds_records(job, invocation.data, invocation.with_data)
-    if corpus_choices.is_corpus(job, contents, are_records=are_records):
+    if corpus_choices.is_corpus(job, contents, has_records=are_records):
         return corpus_choices.shard_choices(job, invocation.with_data)
     if are_records:
         return {"data.source": ("records", f"{plural(len(contents.tables), 'file')} of records")}
