@@ -235,8 +235,8 @@ def test_only_an_earlier_run_keeps_the_nulls_of_its_copy(hub, monkeypatch):
     assert records_in([fetch().path]) == records
     present.path.unlink()
     go_offline(monkeypatch)
-    with pytest.warns(Notice, match="an earlier version's copy of zoo/calls"):
-        assert fetch().path == stored_path
+    with pytest.raises(source.Unreachable):
+        fetch()
 
 
 def test_images_in_parquet_are_classified_by_the_chosen_column(shoal, hub, capsys, tmp_path):

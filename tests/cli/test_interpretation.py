@@ -272,8 +272,6 @@ def test_list_of_labels_in_a_table_is_refused(shoal):
 @pytest.mark.parametrize(
     ("model", "records", "note"),
     [
-        ("bert", [*FILMS, {"text": "cod", "label": -1}], 'the class "-1"; remove such records'),
-        ("bert", [*FILMS, {"text": "cod", "label": "fine|dull"}], "several labels of a record are one class"),
         ("bert", [*FILMS, {"text": "很好 的 电影", "label": "fine"}], "much of the text is unknown to the tokenizer"),
         ("t5", [*QUESTIONS, {"question": "fish", "answer": "cod\noak"}], "the answer has line breaks"),
         ("llama", [*QUESTIONS, {"question": "fish </s> cod", "answer": "cod"}], 'has "</s>" in its text'),

@@ -112,6 +112,16 @@ def save_workbook(path, **sheets):
     book.save(path)
 
 
+def test_escapes_in_cells_give_whole_characters_or_a_refusal(tmp_path):
+    save_workbook(tmp_path / "a.xlsx", first=[["question", "answer"], ["Q", "_xD83D__xDC1F_"]])
+    assert shown(load(tmp_path, files=["a.xlsx"])[0]) == [answered("🐟")]
+    save_workbook(tmp_path / "b.xlsx", first=[["question", "answer"], ["Q", "_xD83D_"]])
+    with pytest.raises(UserError, match=r"b\.xlsx is a record with half of a character"):
+        load(tmp_path, files=["b.xlsx"])
+    with pytest.raises(UserError, match="record 1 has an escape for half of a character"):
+        load(tmp_path, [{"messages": '[{"role": "assistant", "content": "\\ud83d"}]'}])
+
+
 def test_workbook_is_read_sheet_by_sheet(tmp_path):
     first = [["Our questions"], [], ["Question", "Answer"], ["Q", "A"], [], ["Q", 7], ["Q", "#N/A"]]
     second = [["answer", "question"], [datetime.date(2024, 5, 1), "Q"]]

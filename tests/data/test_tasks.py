@@ -24,6 +24,8 @@ from task_jobs import FILMS, PAIRS, PREFERENCES, save_model, tokenizer, write_im
 pytestmark = pytest.mark.system
 
 Read = Callable[..., Any]
+PARTS = [{"type": "text", "text": "fish ", "train": False}, {"type": "text", "text": "oak"}]
+PARTLY_GIVEN = [{"role": "assistant", "content": PARTS}]
 
 
 @pytest.fixture(scope="module")
@@ -139,7 +141,7 @@ def test_the_first_held_out_samples_of_a_sorted_table_have_every_class(read: Rea
 @pytest.mark.parametrize(
     ("found", "saved", "wanted"),
     [
-        (["10", "2", "-1"], [], ["-1", "2", "10"]),
+        (["10", "2", "-3"], [], ["-3", "2", "10"]),
         (["b", "a"], ["x", "y"], ["a", "b"]),
         (["neg", "pos"], ["POS", "NEG"], ["POS", "NEG"]),
         (["1", "0"], ["POS", "NEG"], ["POS", "NEG"]),
@@ -154,6 +156,10 @@ def test_the_order_of_classes(found: list[str], saved: list[str], wanted: list[s
     ("family", "records", "keys", "message"),
     [
         ("bert", FILMS[::2], {}, 'only the class "fine"'),
+        ("bert", [*FILMS, {"text": "a", "label": -1}], {}, '"-1", which usually means that there is none'),
+        ("bert", [*FILMS, {"text": "a", "label": "fine|dull"}], {}, "which lists several classes"),
+        ("t5", [{"prompt": "cod", "completion": PARTLY_GIVEN}], {}, "record 1 marks a part of an answer as context"),
+        ("llama", [{"prompt": "cod", "chosen": PARTLY_GIVEN, "rejected": "a"}], {}, "this task learns whole answers"),
         ("bert", [{"text": "a", "label": [1, 2]}], {}, "record 1 has a list as its label"),
         ("bert", [{"text": "a", "label": 0.25 * n} for n in range(400)], {}, "look like scores"),
         ("bert", [{"a": "cod", "b": "oak", "label": 1}], {}, "not clear which is the text"),
@@ -173,6 +179,20 @@ def test_the_order_of_classes(found: list[str], saved: list[str], wanted: list[s
 def test_a_mistake_is_named(read: Read, family: str, records: Any, keys: dict[str, Any], message: str) -> None:
     with pytest.raises(UserError, match=message):
         read(family, records, **keys)
+
+
+def test_labels_that_differ_in_case_are_one_class_unless_they_are_declared(read: Read) -> None:
+    records = [{"text": "cod", "label": label} for label in ("us", "US", "A", "a")]
+    corpus = read("bert", records)
+    assert (corpus.labels, everything(corpus.train)[-1]) == (["A", "a", "us"], [2, 2, 0, 1])
+    declared = ["us", "US", "A", "a", "-1"]
+    assert everything(read("bert", [*records, {"text": "oak", "label": -1}], labels=declared).train)[-1] == [*range(5)]
+
+
+def test_a_masked_model_does_not_learn_what_is_marked_as_context(read: Read) -> None:
+    messages = [{"role": "user", "content": "cod"}, {"role": "assistant", "content": "tree", "weight": 0}]
+    marked = read("bert", [{"messages": messages + PARTLY_GIVEN}], task="masked-lm").examples(1)[0].texts
+    assert marked == read("bert", [{"text": "cod oak"}], task="masked-lm").examples(1)[0].texts
 
 
 def test_pairs_that_teach_nothing_are_dropped(read: Read) -> None:

@@ -68,9 +68,12 @@ def test_long_documents_are_cut_after_lines(tokenizer_file: Path, monkeypatch: p
     assert [len(piece) for piece in unbroken] == [200, 200, 50]
 
 
-def test_bytes_that_are_not_text_are_replaced(tokenizer_file: Path) -> None:
+def test_bytes_that_are_not_text_are_refused(tokenizer_file: Path) -> None:
     found = HuggingFace(tokenizer_file)
-    assert "".join(found.decode(p.tolist()) for p in found.pieces(b"ok \xff\xfe ok")) == "ok \ufffd\ufffd ok"
+    with pytest.raises(UserError, match='not UTF-8, so only the tokenizer "bytes"'):
+        next(found.pieces(b"ok \xff\xfe ok"))
+    with pytest.raises(UserError, match="not UTF-8"):
+        found.encode_each([b"ok", b"\xff"])
 
 
 def test_different_files_have_different_digests(tokenizer_file: Path) -> None:

@@ -110,13 +110,20 @@ def invalid(name: str, number: int, encoding: str | None) -> UndecodableError:
     return UndecodableError(name, number, f"not {encoding or 'UTF-8'}")
 
 
-def fault_in(text: str, name: str, number: int, encoding: str | None) -> UndecodableError | None:
-    """The error for `text` from a line of a file, if it has `DEFERRED` bytes or other surrogates."""
+def has_surrogates(text: str) -> bool:
+    """Whether `text` has `DEFERRED` bytes, or half of a character from an escape."""
     try:
-        text.encode()
-    except UnicodeEncodeError as error:
-        if "\udc80" <= text[error.start] <= "\udcff":
-            return invalid(name, number, encoding)
-        hint = f"remove {text[error.start]!a}, which is left of an emoji or the like"
-        return UndecodableError(name, number, "a record with half of a character", hint)
-    return None
+        return not text.isascii() and not text.encode()
+    except UnicodeEncodeError:
+        return True
+
+
+def fault_in(text: str, name: str, number: int, encoding: str | None) -> UndecodableError | None:
+    """The error for `text` from a line of a file, if it `has_surrogates`."""
+    if not has_surrogates(text):
+        return None
+    first = next(character for character in text if "\ud800" <= character <= "\udfff")
+    if "\udc80" <= first <= "\udcff":
+        return invalid(name, number, encoding)
+    hint = f"remove {first!a}, which is left of an emoji or the like"
+    return UndecodableError(name, number, "a record with half of a character", hint)

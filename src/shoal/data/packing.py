@@ -65,7 +65,7 @@ class Marking:
 
     def _text(self, parts: Sequence[Part]) -> NDArray[np.int64]:
         """Plain text may be very long, so it is tokenised in pieces."""
-        pieces = self._tokenizer.pieces("".join(text for text, _ in parts).encode(errors="replace"))
+        pieces = self._tokenizer.pieces("".join(text for text, _ in parts).encode())
         ids = with_opening(np.concatenate([np.empty(0, np.int64), *pieces]), self._tokenizer.begin)
         ids[:1] += BEGINS_TEXT * self.vocab
         return ids

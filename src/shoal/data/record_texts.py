@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any, Self
 
 import numpy as np
@@ -20,7 +21,7 @@ from shoal.data.decoding import UndecodableError
 from shoal.data.formats.values import size_of
 from shoal.data.records.forms import Forms, check_given, fitting, known_forms, marked, unclear, without_rejected
 from shoal.data.records.names import ANSWERS, CHOSEN, CONTEXTS, CONVERSATIONS, PROMPTS, SYSTEMS, TEXTS
-from shoal.data.turns import Turn, is_messages, parsed, read_turns, unpacked
+from shoal.data.turns import is_messages, learned_content, parsed, read_turns, unpacked
 from shoal.errors import UserError
 
 Records = Sequence[Mapping[str, Any]]
@@ -145,6 +146,9 @@ def document_of(
     """
     if isinstance(record, UndecodableError):
         return Dropped.of(record.reason, record)
+    text = record.get(_only_text(tuple(record), tuple(fields), exact=exact))
+    if isinstance(text, str) and not text.startswith("[") and not is_empty(text):  # the usual case, made fast
+        return text.encode()
     fields = _fields_of(record, fields, name, exact=exact)
     first = record.get(fields[0]) if fields else None
     if len(fields) <= 1 and is_empty(first):
@@ -152,8 +156,6 @@ def document_of(
     try:
         if reason := marked(record, fields, set(), conversation=len(fields) > 1 or is_messages(unpacked(first))):
             return Dropped.of(reason)
-        if len(fields) == 1 and isinstance(first, str) and not first.startswith("["):  # the usual case, made fast
-            return first.encode()
         if (ids := _as_ids(record, fields[0])) is not None:
             return _learned_ids(ids, record, name)
         texts = [text for field in fields for text in _texts(record.get(field), field) if not is_empty(text)]
@@ -162,12 +164,20 @@ def document_of(
         raise UserError(f"{name}: a record {error}", key="data.fields", hint="name the fields with the text") from error
 
 
+@lru_cache(maxsize=256)
+def _only_text(keys: tuple[str, ...], usual: tuple[str, ...], *, exact: bool) -> Any:
+    """The field to read in all records with these keys, if they have no other form and no mark. Otherwise None."""
+    forms = [usual] if exact else [form for tier in known_forms(keys) for form in tier] or [usual]
+    is_plain = len(forms) == len(forms[0]) == 1 and not any(plain(key) in MARKS for key in keys)
+    return forms[0][0] if is_plain else None
+
+
 def _fields_of(record: Mapping[str, Any], usual: Sequence[str], name: str, *, exact: bool) -> Sequence[str]:
     if exact:
         return without_rejected(usual) if len(usual) > 1 else usual
     if not (tiers := known_forms(tuple(record))):
         return usual
-    forms = tiers[0] if len(tiers) == len(tiers[0]) == len(tiers[0][0]) == 1 else fitting(record, tiers)
+    forms = fitting(record, tiers)
     if len(forms) > 1:
         raise unclear(list(record), name)
     return _with_context(forms[0], record) if forms and len(forms[0]) > 1 else next(iter(forms), ())
@@ -213,17 +223,9 @@ def _texts(value: Any, field: str) -> list[str]:
     if is_empty(value):
         return []
     if is_messages(messages := unpacked(value)):
-        turns = read_turns(messages, text_only=True)
-        return [text for turn in turns if turn.get("learned", True) for text in _learned_texts(turn)]
+        turns = [turn for turn in read_turns(messages, text_only=True) if turn.get("learned", True)]
+        return [text for turn in turns for text in (turn.get("reasoning_content", ""), learned_content(turn))]
     items = value if isinstance(value, list) else [value]
     if not all(isinstance(item, str | int | float) for item in items):
         raise ValueError(f"has neither a text nor messages in {json.dumps(field, ensure_ascii=False)}")
     return [str(item) for item in items]
-
-
-def _learned_texts(turn: Turn) -> tuple[str, str]:
-    """Its reasoning, and its content without the parts that are marked as context."""
-    content = turn["content"]
-    for start, stop in reversed(turn.get("context", ())):
-        content = content[:start] + content[stop:]
-    return turn.get("reasoning_content", ""), content

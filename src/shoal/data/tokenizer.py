@@ -98,7 +98,7 @@ class Bytes:
         yield np.frombuffer(document, np.uint8)
 
     def marked(self, parts: Sequence[Part]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
-        texts = [text.encode(errors="replace") for text, _ in parts]
+        texts = [text.encode() for text, _ in parts]
         learned = np.repeat(np.array([learned for _, learned in parts], np.bool_), [len(text) for text in texts])
         return np.frombuffer(b"".join(texts), np.uint8), learned
 
@@ -118,7 +118,7 @@ class Bytes:
 class HuggingFace:
     """A ``tokenizer.json``, or a folder with one, read by the `tokenizers` library.
 
-    Bytes that are not UTF-8 become U+FFFD. A chat template is taken from the file's folder.
+    It refuses bytes that are not UTF-8. A chat template is taken from the file's folder.
     """
 
     def __init__(self, path: Path) -> None:
@@ -175,7 +175,7 @@ class HuggingFace:
 
     def pieces(self, document: bytes) -> Iterator[NDArray[Any]]:
         for piece in cut([document], CHUNK):
-            yield np.array(self.encode(piece.decode(errors="replace")), np.uint32)
+            yield np.array(self.encode(_decoded(piece)), np.uint32)
 
     def marked(self, parts: Sequence[Part]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
         return self._marked(self._encoding("".join(text for text, _ in parts)), parts)
@@ -201,7 +201,7 @@ class HuggingFace:
         return np.array(encoding.ids, np.uint32), mask
 
     def encode_each(self, documents: Sequence[bytes]) -> list[NDArray[Any]]:
-        texts = [document.decode(errors="replace") for document in documents]
+        texts = [_decoded(document) for document in documents]
         if self._inner is None:
             return [np.array(self.encode(text), np.uint32) for text in texts]
         encodings = self._unlimited().encode_batch_fast(texts, add_special_tokens=False)
@@ -358,8 +358,16 @@ def _needs_extra(problem: str, path: Path) -> UserError:
     return UserError(problem, key="data.tokenizer", value=str(path), hint=install_command("hf"))
 
 
+def _decoded(document: bytes) -> str:
+    try:
+        return document.decode()
+    except UnicodeDecodeError:
+        problem = 'the data is not UTF-8, so only the tokenizer "bytes" can take it undecoded'
+        raise UserError(problem, key="data.encoding", hint="name its encoding, or use that tokenizer") from None
+
+
 def _encodable(text: str) -> str:
-    """`text` with "?" for each lone surrogate, which JSON can hold and UTF-8 cannot."""
+    """A prompt with "?" for each lone surrogate, which JSON can hold and UTF-8 cannot. Training data has none."""
     return text if text.isascii() else text.encode(errors="replace").decode()
 
 

@@ -14,6 +14,7 @@ from typing import Any, NotRequired, TypedDict
 
 from shoal.data.accounting import is_empty
 from shoal.data.content import REASONING, NotText, Omissions, first_of, mark_of, plain, text_of, text_or_json
+from shoal.data.decoding import has_surrogates
 from shoal.data.formats.json_values import MOST_DEPTH, is_too_deep
 from shoal.data.parts import ID_KEYS, NAME_KEYS, Content, Keys, are_parts
 
@@ -80,6 +81,14 @@ def oddities(turns: Sequence[Turn]) -> list[str]:
     ):
         notes.append("the arguments of a tool call are no JSON object")
     return notes
+
+
+def learned_content(turn: Turn) -> str:
+    """The content of a turn for a task without a loss mask: all but what is marked as context."""
+    content = turn["content"] if turn.get("learned", True) else ""
+    for start, stop in reversed(turn.get("context", ())):
+        content = content[:start] + content[stop:]
+    return content
 
 
 def as_context(turns: Sequence[Turn]) -> list[Turn]:
@@ -271,7 +280,7 @@ def parsed(value: Any) -> Any:
     """The list or table that a string holds as JSON or as a Python literal; otherwise `value`.
 
     Raises:
-        ValueError: it is nested too deeply.
+        ValueError: it is nested too deeply, or has half of a character.
     """
     if not isinstance(value, str):
         return value
@@ -282,7 +291,11 @@ def parsed(value: Any) -> Any:
             continue
         if is_too_deep(found):
             raise ValueError(f"has a value that is nested more than {MOST_DEPTH} levels deep")
-        return found if isinstance(found, list | dict) else value
+        if not isinstance(found, list | dict):
+            return value
+        if "\\u" in value and has_surrogates(json.dumps(found, ensure_ascii=False, skipkeys=True, default=str)):
+            raise ValueError("has an escape for half of a character; remove it")
+        return found
     return value
 
 

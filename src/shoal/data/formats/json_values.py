@@ -7,10 +7,10 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain, islice
-from typing import Any, NamedTuple, TextIO
+from typing import Any, TextIO
 
 from shoal.data import decoding
-from shoal.data.decoding import UndecodableError, fault_in, line_of
+from shoal.data.decoding import UndecodableError, fault_in, has_surrogates, line_of
 from shoal.data.documents import Document
 from shoal.errors import UserError
 
@@ -27,15 +27,11 @@ _BETWEEN = re.compile(r"[\s,\ufeff]*")
 """Files that were concatenated keep their byte-order marks."""
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
 _DECODER = json.JSONDecoder(strict=False)
+_NESTED = frozenset({list, dict})
 _KEY = re.compile(r'[\s,]*"(\w+)"\s*:\s*')
 
-
-class _Value(NamedTuple):
-    """A JSON value with its first line. If it `is_suspect`, it may have invalid bytes or halves of characters."""
-
-    line: int
-    value: Any
-    is_suspect: bool = False
+type _Value = tuple[int, Any, bool]
+"""The first line of a JSON value, the value, and whether it may have invalid bytes or halves of characters."""
 
 
 def read(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any] | UndecodableError]:
@@ -82,11 +78,11 @@ def _is_one_array(head: str) -> bool:
 def _unwrapped(values: Iterator[_Value]) -> Iterator[_Value]:
     """`values`, or the records inside a file that is one table like ``{"version": 1, "data": [{…}, …]}``."""
     first = list(islice(values, 2))
-    table = first[0].value if len(first) == 1 else None
+    table = first[0][1] if len(first) == 1 else None
     names = [name for name in table if name not in _ABOUT] if isinstance(table, dict) else []
     inner = table[names[0]] if table and len(names) == 1 and names[0] in _WRAPPERS else None
     if isinstance(inner, list) and inner and isinstance(inner[0], dict) and not _has_role(inner[0]):
-        return (first[0]._replace(value=record) for record in inner)
+        return ((first[0][0], record, first[0][2]) for record in inner)
     return chain(first, values)
 
 
@@ -155,10 +151,10 @@ def _values(
             if at == len(text) and not depth:
                 return
             broken = text[at : text.find("\n", at) + 1 or None]
-            if not depth and fault_in(broken, name, line, encoding):
+            if not depth and has_surrogates(broken):
                 if not broken.endswith("\n"):
                     broken += file.readline(MOST)
-                yield _Value(line, broken, is_suspect=True)
+                yield line, broken, True
                 at = min(len(text), at + len(broken))
                 line += bool(line)
                 continue
@@ -170,11 +166,11 @@ def _values(
         except ValueError:
             raise UserError(f"{line_of(name, line)} has a number with too many digits", key="data.files") from None
         source = text[at:stop]
-        if source.count("[") + source.count("{") > MOST_DEPTH and is_too_deep(value):
+        is_flat = isinstance(value, dict) and _NESTED.isdisjoint(map(type, value.values()))
+        if not is_flat and source.count("[") + source.count("{") > MOST_DEPTH and is_too_deep(value):
             raise _too_deep(name, line)
-        is_suspect = _SURROGATE.search(source) is not None or fault_in(source, name, line, encoding) is not None
-        yield _Value(line, value, is_suspect)
-        line += source.count("\n")
+        yield line, value, has_surrogates(source) or _SURROGATE.search(source) is not None
+        line += source.count("\n") if "\n" in source else 0
         at, size = stop, CHUNK
 
 

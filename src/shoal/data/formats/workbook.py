@@ -10,6 +10,7 @@ from contextlib import closing
 from itertools import chain, islice
 from typing import Any
 
+from shoal.data.decoding import UndecodableError, fault_in
 from shoal.data.documents import Document
 from shoal.data.formats.separated import distinct
 from shoal.errors import UserError
@@ -23,7 +24,7 @@ _TITLE_ROWS = 20
 """Rows with a single cell that may stand above the header."""
 
 
-def read(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any]]:
+def read(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any] | UndecodableError]:
     name = document.path.name
     try:
         import openpyxl
@@ -38,7 +39,8 @@ def read(document: Document, fields: Collection[str] | None = None) -> Iterator[
         with closing(book):
             for sheet in book.worksheets:
                 if sheet.sheet_state == "visible":
-                    yield from _records(_rows(sheet))
+                    for record in _records(_rows(sheet)):
+                        yield fault_in("".join(map(str, record.values())), name, 0, None) or record
     except UserError:
         raise
     except Exception as error:  # the readers of ZIP and XML raise their own
@@ -70,7 +72,8 @@ def _value(cell: Any) -> Any:
     if cell.data_type == "e":  # such as #N/A
         return None
     if isinstance(value, str):
-        return unescape(value).replace("\r\n", "\n")
+        units = unescape(value).encode("utf-16", "surrogatepass")  # an escaped emoji has two
+        return units.decode("utf-16", "surrogatepass").replace("\r\n", "\n")
     if isinstance(value, datetime.datetime) and value.time() == datetime.time():
         return value.date().isoformat()
     return str(value) if isinstance(value, datetime.date | datetime.time | datetime.timedelta) else value

@@ -188,22 +188,14 @@ class Fetcher:
             raise UserError(problem, key=self._key, value=self._name.text, hint=hint) from error
 
     def _with_version(self, dataset: PinnedDataset) -> PinnedDataset:
-        """A new run takes a copy of version 1 only if it has nothing but images, or if the Hub cannot replace it."""
+        """A new run takes a copy of version 1 only if it has nothing but images."""
         for each in self._earlier:
             if replace(each, version=dataset.version) == dataset:
                 return each
         first = replace(dataset, version=1)
         if conversion.find(dataset.stem) or (path := conversion.find(first.stem)) is None:
             return dataset
-        if path.is_dir() and conversion.texts_beside(path) is None:
-            return first
-        try:
-            self._online()
-        except Unreachable:
-            text = "may lack images, and have nulls that are not in the dataset; run this again when the Hub answers"
-            warnings.warn(f"an earlier version's copy of {dataset.repository} {text}", Notice, stacklevel=4)
-            return first
-        return dataset
+        return first if path.is_dir() and conversion.texts_beside(path) is None else dataset
 
     def _configuration(self) -> tuple[str, str | None]:
         """The configuration, and the split if the name has one."""

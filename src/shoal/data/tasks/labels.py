@@ -39,6 +39,11 @@ def name_of(label: Any) -> str:
     return name.lower() if name.lower() in ("true", "false") else name
 
 
+def usual_spelling(label: str, spellings: dict[str, str]) -> str:
+    """The first of the labels that differ from `label` only in case. Single letters stay apart."""
+    return spellings.setdefault(label.casefold(), label) if len(label) > 1 else label
+
+
 def classes_of(
     found: Mapping[str, Place], saved: Sequence[str], accounting: Accounting, declared: Sequence[str] | None = None
 ) -> dict[str, str]:
@@ -63,11 +68,9 @@ def classes_of(
     if len(scores := [*filter(_FRACTION.fullmatch, found)]) > MOST_SCORES:
         problem = f"the labels look like scores, not classes: there are {len(found):,}, such as {scores[0]}"
         raise UserError(problem, key="data.files", hint="round them to a few classes; regression needs your own source")
-    folded = dict[str, str]()
-    for label, place in found.items():
-        if (other := folded.setdefault(label.casefold(), label)) != label:
-            accounting.note(place, f'the first of the class "{label}", which is not the class "{other}"')
-    _note_doubtful_classes(found, accounting)
+    if accounting.unit != "image":  # a folder is made on purpose
+        _refuse_doubtful_classes(found)
+    folded = {label.casefold(): label for label in found}
     if len(saved) == len(found) and {name.casefold() for name in saved} == folded.keys() and len(folded) == len(found):
         return {folded[name.casefold()]: name for name in saved}
     numbers = [str(number) for number in range(len(saved))]
@@ -78,13 +81,17 @@ def classes_of(
     return {label: label for label in (sorted(found, key=int) if numeric else sorted(found))}
 
 
-def _note_doubtful_classes(labels: Mapping[str, Place], accounting: Accounting) -> None:
+def _refuse_doubtful_classes(labels: Mapping[str, Place]) -> None:
     for label, place in labels.items():
-        if label in _UNLABELLED and not _is_on_a_scale(label, labels):
-            accounting.note(place, f'the first of the class "{label}"; remove such records if they are unlabelled')
         parts = [part.strip() for part in _SEPARATOR.split(label)]
-        if len(parts) > 1 and all(part in labels for part in parts):
-            accounting.note(place, f'the first of the class "{label}"; several labels of a record are one class')
+        if label in _UNLABELLED and not _is_on_a_scale(label, labels):
+            meaning, remedy = "usually means that there is none", "remove such records"
+        elif len(parts) > 1 and all(part in labels for part in parts):
+            meaning, remedy = "lists several classes", "give each record one"
+        else:
+            continue
+        hint = f"{remedy}, or if it is a class, list all classes in data.labels"
+        raise UserError(f'{place} has the label "{escaped(label)}", which {meaning}', key="data.files", hint=hint)
 
 
 def _is_on_a_scale(label: str, labels: Mapping[str, Place]) -> bool:

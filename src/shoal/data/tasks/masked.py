@@ -80,7 +80,8 @@ def _of_records(request: Request) -> Iterator[Entry]:
             request.accounting.fields(place, record, reading.used)
             reading.account(request.accounting, place)
             whole = reading.sample or ""
-            whole = whole if isinstance(whole, str) else "\n\n".join(request.contents(place, whole.turns))
+            if not isinstance(whole, str):
+                whole = "\n\n".join(filter(None, request.contents(place, whole.turns, as_prompt=False)))
             if windows := [(window,) for window in frame.windows(request.tokenizer.encode(whole))]:
                 request.note_unknown_tokens(place, "text", windows[0][0])
                 length = sum(len(window) for (window,) in windows)

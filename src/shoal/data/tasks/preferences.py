@@ -15,7 +15,7 @@ from shoal.data.packing import IGNORE
 from shoal.data.records import blaming, digest_of, read_form
 from shoal.data.records.names import CHOSEN, REJECTED
 from shoal.data.tasks import fields
-from shoal.data.tasks.reading import Request
+from shoal.data.tasks.reading import Request, refuse_marked_parts
 from shoal.data.tasks.store import Entry, Layout, Rows, padded
 from shoal.data.tokenizer import Part, Tokenizer, decoded_parts
 from shoal.data.turns import Conversation, as_context, is_learned
@@ -103,7 +103,8 @@ def _of_conversations(chosen: Conversation, rejected: Conversation, request: Req
     assert template is not None
     chosen = request.system_prompts.applied(chosen)
     rejected = request.system_prompts.applied(rejected)
-    request.note_marked_parts(place, [*chosen.turns, *rejected.turns])
+    shared = _shared(chosen.turns[:-1], rejected.turns[:-1])
+    refuse_marked_parts([*chosen.turns[shared:], *rejected.turns[shared:]])
     if request.splitter is not None:
         prompt, better, worse = _as_generated(chosen, rejected, request.splitter, notes)
     else:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -16,7 +16,7 @@ from shoal.data.records.rules import DEFAULT_RULES, Rules
 from shoal.data.records.system_prompts import SystemPrompts
 from shoal.data.splits import Splits
 from shoal.data.tokenizer import Tokenizer
-from shoal.data.turns import Turn
+from shoal.data.turns import Turn, learned_content
 
 UNKNOWN_SHARE = 0.2
 
@@ -53,8 +53,11 @@ class Request:
     def files(self) -> list[RecordFile]:
         return open_records(self.splits, self.encoding, self.accounting, self.rules)
 
-    def contents(self, place: Place, turns: Sequence[Turn]) -> list[str]:
-        """The texts of `turns`, for a task without a template. Tool calls are refused, and reasoning is named."""
+    def contents(self, place: Place, turns: Sequence[Turn], *, as_prompt: bool) -> list[str]:
+        """The texts of `turns`, for a task without a template. Tool calls are refused, and reasoning is named.
+
+        Only a prompt keeps what is marked as context.
+        """
         omissions = self.rules.omissions([])
         with blaming(place):
             if any("tool_calls" in turn for turn in turns):
@@ -63,12 +66,7 @@ class Request:
             omissions.ignore("reasoning")
         for name in omissions.names:
             self.accounting.ignore(place, name)
-        self.note_marked_parts(place, turns)
-        return [turn["content"] for turn in turns]
-
-    def note_marked_parts(self, place: Place, turns: Sequence[Turn]) -> None:
-        if any("context" in turn for turn in turns):
-            self.accounting.note(place, "this task learns whole answers, also their parts that are marked as context")
+        return [turn["content"] if as_prompt else learned_content(turn) for turn in turns]
 
     @property
     def transformers(self) -> Any:
@@ -87,9 +85,14 @@ class Request:
             what: begins the reason that a truncation is counted under.
             texts: arguments of the tokenizer, such as ``text`` and ``text_pair``.
         """
-        texts = {name: text.encode(errors="replace").decode() for name, text in texts.items()}  # lone surrogates
         found = self.transformers(**texts, verbose=False)
         if (length := len(found["input_ids"])) > self.limit:
             self.accounting.truncate(place, f"{what} longer than {self.limit:,} tokens")
             found = self.transformers(**texts, truncation=True, max_length=self.limit)
         return found, length
+
+
+def refuse_marked_parts(answers: Iterable[Turn]) -> None:
+    """Raise a `ValueError` for `blaming`, if a task that learns whole answers is to leave out a part of one."""
+    if any("context" in turn and turn.get("learned", True) for turn in answers):
+        raise ValueError("marks a part of an answer as context, but this task learns whole answers; remove the mark")

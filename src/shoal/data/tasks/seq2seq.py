@@ -9,7 +9,7 @@ from torch import Tensor
 from shoal.data.packing import IGNORE
 from shoal.data.records import Forms, blaming, digest_of
 from shoal.data.tasks import fields
-from shoal.data.tasks.reading import Request
+from shoal.data.tasks.reading import Request, refuse_marked_parts
 from shoal.data.tasks.store import Entry, Layout, Rows, attention_mask, padded
 from shoal.data.tokenizer import Part, Tokenizer
 from shoal.data.turns import is_learned
@@ -53,7 +53,9 @@ def entries(request: Request) -> Iterator[Entry]:
                 continue
             if earlier:
                 accounting.note(place, "only the last of several answers is learned")
-            prompt = "\n\n".join(request.contents(place, turns[: last + 1])[:last])
+            with blaming(place):
+                refuse_marked_parts([turns[last]])
+            prompt = "\n\n".join(request.contents(place, turns[: last + 1], as_prompt=True)[:last])
             source, length = request.framed(place, "prompt", text=prompt)
             target, answer_length = request.framed(place, "answer", text_target=turns[last]["content"])
             if unknown in target["input_ids"][:-1]:  # the end token may double as the unknown one

@@ -27,7 +27,7 @@ from shoal.data.tasks.store import Entry, Layout, SequenceCorpus
 from shoal.data.tokenizer import RENDERING, Tokenizer, load_tokenizer
 from shoal.errors import UserError
 
-FORMAT = 5
+FORMAT = 6
 """Cache version. Increase it when the same files would give other rows, another split or another accounting."""
 TEXT_TASKS: Mapping[str, tuple[Callable[[Request], Iterator[Entry]], type[Layout]]] = {
     "classification": (labelled.entries, labelled.Labelled),

@@ -11,7 +11,7 @@ import json
 from abc import ABC, abstractmethod
 from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, ClassVar
@@ -26,7 +26,7 @@ from shoal.data.accounting import Accounting, Place
 from shoal.data.corpus import Corpus, Example
 from shoal.data.packing import Origins
 from shoal.data.records import hold_out
-from shoal.data.tasks.labels import classes_of
+from shoal.data.tasks.labels import classes_of, usual_spelling
 from shoal.data.tokenizer import Part, Tokenizer
 from shoal.errors import UserError
 from shoal.utils import progress
@@ -229,7 +229,11 @@ def write(
         UserError: no entry is left for training, or the classes are unusable.
     """
     spool = _Spool()
+    spellings = dict[str, str]()
     for entry in progress.counted(entries, "tokenising records"):
+        if entry.label is not None and not labels and (usual := usual_spelling(entry.label, spellings)) != entry.label:
+            accounting.note(entry.place, f'the label "{entry.label}" is read as "{usual}"')
+            entry = replace(entry, label=usual)
         if entry.validation and entry.label is not None and entry.label not in spool.first_of_class and not labels:
             accounting.drop(entry.place, "its class is not in the training data")
         else:
