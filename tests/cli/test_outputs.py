@@ -22,7 +22,7 @@ def test_only_an_earlier_output_is_replaced(shoal, tiny_job, name):
         ran = shoal(*COMMANDS[name], file)
         assert ran.status == 2 and "this command has not written it" in ran.err and ran.err.count("\n") == 1
         assert file.read_bytes() == before
-    assert "its folder does not exist" in shoal(*COMMANDS[name], "no/output").err
+    assert "cannot write here" in shoal(*COMMANDS[name], "no/output").err
     assert [shoal(*COMMANDS[name], "output").status for _ in range(2)] == [0, 0]
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from shoal.cli.measuring import PROFILE_FILE
-from shoal.cli.options import AsJson, ClusterFile, Overrides, Workers, check_target
+from shoal.cli.options import AsJson, ClusterFile, Overrides, Workers
 from shoal.launcher.job_settings import settled
 from shoal.utils.progress import Tell
 from shoal.utils.terminal import echo
@@ -51,6 +51,7 @@ def learn(
     from shoal.analysis.probe.profile import save
     from shoal.planners._profile import Profile, read
     from shoal.runtime.preparation.prepare import load
+    from shoal.utils.files import check_target
 
     check_target(out)
     if out.exists():

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from shoal.cli.measuring import PROFILE_FILE, named_device
-from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Recipe, Workers, check_target
+from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Recipe, Workers
 from shoal.launcher.job_settings import all_overrides
 from shoal.utils.terminal import echo
 from shoal.utils.text import plural
@@ -102,6 +102,7 @@ def profile(
     from shoal.analysis.probe.profile import profile as measure
     from shoal.planners._profile import Profile, read
     from shoal.runtime.preparation.slots import cluster_of, on_this_machine, with_threads
+    from shoal.utils.files import check_target
 
     loaded = jobs.load(job, all_overrides(job, overrides, recipe=recipe))
     pretrained = loaded.model.pretrained is not None

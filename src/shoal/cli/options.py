@@ -8,7 +8,6 @@ from typing import Annotated
 import typer
 
 from shoal.cli.completion import complete_key, complete_recipe, complete_run, complete_toml
-from shoal.errors import UserError
 from shoal.launcher.spec import INVITE_FOR
 from shoal.utils import limits
 
@@ -157,9 +156,3 @@ Tokens = Annotated[
     typer.Option("--tokens", metavar="COUNT", help="Tokens to train on, such as 3B (default: as suits the size)."),
 ]
 Uplink = Annotated[str, typer.Option("--uplink", metavar="RATE", help="The slowest uplink of the cards' owners.")]
-
-
-def check_target(target: Path) -> None:
-    """Raise `UserError` if the ``--out`` path `target` is a folder, or its folder does not exist."""
-    if target.is_dir() or not target.parent.is_dir():
-        raise UserError("cannot write here", file=str(target), key="--out", hint="name a file in a folder that exists")

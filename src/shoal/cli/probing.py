@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from shoal.cli.completion import complete_toml
-from shoal.cli.options import check_target
 from shoal.errors import UserError
 from shoal.utils import limits
 from shoal.utils.terminal import echo
@@ -128,6 +127,7 @@ def _check(
     """Validate the options before measuring. Returns the output path and the ``--update`` and ``--cluster`` files."""
     from shoal import cluster as clusters
     from shoal.analysis.probe.figures import PRECISIONS
+    from shoal.utils.files import check_target
 
     if precision not in PRECISIONS:
         raise UserError("no such precision", key="--precision", value=precision, hint="write float32 or bfloat16")

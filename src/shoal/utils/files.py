@@ -262,15 +262,19 @@ def make_untracked(folder: Path) -> None:
         write_whole(rules, "*\n")
 
 
+def check_target(path: Path, *, key: str = "--out") -> None:
+    """Raise a `UserError` if the output `path` is a folder, or its folder does not exist."""
+    if path.is_dir() or not path.parent.is_dir():
+        raise UserError("cannot write here", file=str(path), key=key, hint="name a file in a folder that exists")
+
+
 def check_output(path: Path, is_own: Callable[[str], bool], *, key: str = "--out") -> None:
     """Raise a `UserError` unless a command may write the file `path`: it is new, empty or an earlier output.
 
     Args:
         is_own: whether the command has written a file with this text.
     """
-    if path.is_dir() or not path.parent.is_dir():
-        problem = "is a folder" if path.is_dir() else "its folder does not exist"
-        raise UserError(problem, key=key, value=str(path), hint="name a file in a folder that exists")
+    check_target(path, key=key)
     if not path.exists():
         return
     with suppress(OSError, ValueError):
@@ -278,7 +282,7 @@ def check_output(path: Path, is_own: Callable[[str], bool], *, key: str = "--out
         if is_readable and (not (text := path.read_text(encoding="utf-8")) or is_own(text)):
             return
     problem = "it exists, and this command has not written it"
-    raise UserError(problem, key=key, value=str(path), hint="name another file, or delete this one")
+    raise UserError(problem, file=str(path), key=key, hint="name another file, or delete this one")
 
 
 def write_whole(path: Path, content: str | bytes, *, durable: bool = False) -> None:

@@ -428,9 +428,9 @@ def test_the_command_writes_it_or_says_in_a_line_why_not(
     (thesis := tmp_path / "thesis.md").write_text("years of work")
     for arguments, said in (
         ((tmp_path / "nowhere",), "no such folder"),
-        ((folder.root, "--out", tmp_path), "is a folder"),
+        ((folder.root, "--out", tmp_path), "cannot write here"),
         ((folder.root, "--out", thesis), "this command has not written it"),
-        ((folder.root, "--out", tmp_path / "no" / "x.html"), "its folder does not exist"),
+        ((folder.root, "--out", tmp_path / "no" / "x.html"), "cannot write here"),
     ):
         status, _, err = run(*arguments)
         assert status == 2 and said in err and err.count("\n") == 1
