@@ -65,6 +65,14 @@ def test_an_export_that_rounding_would_undo_is_wider_unless_the_user_names_a_typ
         assert dtypes_in(api.open(step.run).export(tmp_path / "python")) == {torch.float32}
 
 
+def test_a_named_type_in_which_the_model_overflows_is_refused(shoal: Shoal, tmp_path: Path) -> None:
+    weights = load_file(file := tmp_path / "model" / "model.safetensors")
+    weights["model.layers.0.mlp.down_proj.weight"][0, 0] = 1e5
+    save_file(weights, file, {"format": "pt"})
+    ran = shoal("export", train(shoal, tmp_path, **SMALL_STEP).run, "--out", tmp_path / "out", "--dtype", "float16")
+    assert ran.status == 2 and "--dtype: the model overflows in it" in ran.err and not (tmp_path / "out").exists()
+
+
 @pytest.mark.parametrize("keys", [LORA, {**SMALL_STEP, "optimizer__lr": 0.003}], ids=["merged", "all weights"])
 def test_a_larger_update_keeps_the_published_type(shoal: Shoal, tmp_path: Path, keys: dict[str, Any]) -> None:
     step = train(shoal, tmp_path, **keys)

@@ -8,6 +8,7 @@ One tensor is in memory at a time, and an adapter is written without reading the
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -232,7 +233,7 @@ def _checked(
     """Write and check an export. If rounding undoes the training and no `dtype` was asked for, write it in float32.
 
     Raises:
-        UserError: it differs from the trained model in another way.
+        UserError: it overflows in `dtype`, or differs from the trained model in another way.
     """
     draft = write(dtype)
     if check is None or (found := check(draft)) is None:
@@ -245,8 +246,11 @@ def _checked(
                 draft = write(torch.float32)
             found = check(draft)
             remedy = f"the export is therefore in float32, and twice as large; --dtype {name} rounds it anyway"
-        else:
+        elif math.isfinite(found.exported_loss or 0.0):
             remedy = "--dtype float32 keeps it"
+        else:
+            hint = "nothing was written; leave it out, or write float32"
+            raise UserError(f"the model overflows in it: {found.rounding}", key="--dtype", value=name, hint=hint)
         if found is None or not found.fault:
             warnings.warn(f"{problem}; {remedy}", Notice, stacklevel=2)
     if found is not None and found.fault:
