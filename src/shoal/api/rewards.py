@@ -1,7 +1,7 @@
 """Gives reward functions from a notebook or a script the ``module:function`` names that a job needs.
 
-A function that no other process can import is pickled, with what it refers to, into a module in the working folder.
-Like all code, that module stays on this machine.
+A function that no other process can import is pickled, with what it refers to, into a package in the working folder.
+Like all code, that package stays on this machine. Git ignores it, since a function may refer to a key or to data.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any
 
 from shoal.errors import UserError
 from shoal.rewards.pickled import PREFIX, module_text
-from shoal.utils.files import write_whole
+from shoal.utils.files import make_untracked, write_whole
 
 Reward = str | Callable[..., Any]
 Rewards = Reward | Iterable[Reward] | Mapping[Reward, float]
@@ -71,9 +71,10 @@ def _pickled_names(functions: Sequence[Callable[..., Any]]) -> list[str]:
             f"a function uses something that cannot be pickled ({error})", key="rewards", hint=hint
         ) from error
     module = f"{PREFIX}{_digest([by_name, sys.path])}"
-    file = Path(f"{module}.py")
+    file = Path(module, "__init__.py")
     try:
         if not file.is_file():
+            make_untracked(file.parent)
             write_whole(file, module_text(pickled))
     except OSError as error:
         raise UserError(f"cannot write here: {error.strerror}", file=str(file), hint="use another folder") from error

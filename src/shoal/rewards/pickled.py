@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 from shoal.errors import UserError
+from shoal.utils.imports import module_file
 
 PREFIX = "shoal_rewards_"
 _MODULE = '''\
@@ -33,13 +34,15 @@ def module_text(pickled: bytes) -> str:
 
 def check_python(name: str, folder: Path) -> None:
     """Raise a `UserError` if the reward ``module:function`` is pickled in `folder`, and not by this Python."""
-    file = folder / f"{name.partition(':')[0]}.py"
-    if not (name.startswith(PREFIX) and file.is_file()):
+    file = module_file(name.partition(":")[0], folder) if name.startswith(PREFIX) else None
+    if file is None:
         return
     text = file.read_text(encoding="utf-8", errors="replace")
     writer = _WRITER.search(text)
     minor = None if writer is None else int(writer[1] or writer[2])
     if "_PICKLED" in text and minor != sys.version_info.minor:
         python = "another Python" if minor is None else f"Python 3.{minor}"
-        problem = f"{file.name} was pickled by {python}, and this is 3.{sys.version_info.minor}"
+        problem = (
+            f"{file.relative_to(folder.resolve())} was pickled by {python}, and this is 3.{sys.version_info.minor}"
+        )
         raise UserError(problem, hint="replace that file's content with the source of its functions")

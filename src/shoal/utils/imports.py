@@ -162,11 +162,11 @@ def _import(module_name: str, base: Path | None) -> ModuleType:
         return importlib.import_module(module_name)
     folder = append_to_path(base)
     top = module_name.partition(".")[0]
-    known, own = sys.modules.get(top), _file(top, base)
+    known, own = sys.modules.get(top), module_file(top, base)
     if own is not None or module_name not in sys.modules:
         importlib.invalidate_caches()  # the file may be newer than the cached folder listing
     if known is not None and own is not None and getattr(known, "__file__", None) != str(own):
-        return _import_file(_file(module_name, base) or own)
+        return _import_file(module_file(module_name, base) or own)
     sys.path.insert(0, folder)
     try:
         return importlib.import_module(module_name)
@@ -174,7 +174,7 @@ def _import(module_name: str, base: Path | None) -> ModuleType:
         sys.path.remove(folder)
 
 
-def _file(module_name: str, base: Path) -> Path | None:
+def module_file(module_name: str, base: Path) -> Path | None:
     """The file of a module in the job's folder, if it is there."""
     place = base.resolve().joinpath(*module_name.split("."))
     return next((file for file in (place / "__init__.py", place.with_suffix(".py")) if file.is_file()), None)

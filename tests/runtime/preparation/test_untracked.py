@@ -1,4 +1,4 @@
-"""Git adds nothing of what Shoal keeps in a project's ``runs`` folder."""
+"""Git adds nothing of what Shoal keeps in a project."""
 
 import subprocess
 from pathlib import Path
@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from shoal.api import rewards
 from shoal.integrations import in_memory
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.preparation.pretraining.tokenizers import trained_tokenizer
@@ -42,6 +43,13 @@ def test_copied_records_and_a_tokenizer_that_was_trained_on_them_are_not_added(r
     tokenizer = trained_tokenizer(SimpleNamespace(sample=lambda _: ["a patient's record"]), 300, runs)
     assert Path(copy).is_file() and (tokenizer / "tokenizer.json").is_file()
     assert added(runs.parent) == ["notes.txt"]
+
+
+def test_a_pickled_reward_function_is_not_added(runs, monkeypatch):
+    monkeypatch.chdir(runs.parent)
+    key = "the key of a judge"
+    rewards.names_of(lambda completions: [key in text for text in completions])
+    assert [*Path().glob("shoal_rewards_*/*.py")] and added(runs.parent) == ["notes.txt"]
 
 
 def test_rules_that_the_user_has_changed_stay(runs):
