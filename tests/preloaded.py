@@ -3,6 +3,7 @@
 It also shortens their measurement of the device, and paces their endless runs.
 """
 
+import atexit
 import gc
 import importlib.util
 import os
@@ -90,4 +91,5 @@ gc.disable()
 preload()
 pacing.install()
 gc.freeze()
+atexit.register(gc.unfreeze)  # Triton would report the frozen objects as leaks
 gc.enable()

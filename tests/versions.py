@@ -35,7 +35,7 @@ ROOT = Path(__file__).resolve().parent.parent
 EXTRAS = ("hf", "open")
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PROGRESS = re.compile(
-    r".* \(\d[\d.: ]*(s|min)?[\d. s]*\)|(downloading|asking the Hub for|reading|planning|loading) .*|"
+    r".* \(\d[\d.: ]*(s|min)?[\d. s]*\)|(downloading|asking the Hub for|reading|checking|planning|loading) .*|"
     r"shoal: the answer was cut off .*|"
 )
 """The lines that a command may write to standard error."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import sys
 import tomllib
 from collections.abc import Iterator
 from functools import partial
@@ -26,12 +25,14 @@ from shoal.core.state import checkpoint
 from shoal.data.hub_datasets import copies
 from shoal.data.hub_datasets import names as dataset_names
 from shoal.data.tasks.image_folders import find_images
+from shoal.errors import UserError
 from shoal.job.stored import load_stored
 from shoal.launcher import relay_consent
 from shoal.launcher.spec import Elastic
+from shoal.rewards.pickled import check_python
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.invitation import Invitation
-from shoal.utils import cache, imports
+from shoal.utils import cache
 
 pytestmark = pytest.mark.system
 
@@ -232,8 +233,7 @@ def test_settings_and_copies_of_datasets_are_read(name: str, members: Homes, mon
         assert tuple(image.label for image in images) == homes.IMAGE_CLASSES
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="a pickled function needs the Python that wrote it")
-def test_a_pickled_reward_function_is_called() -> None:
+def test_a_reward_function_that_an_older_python_has_pickled_is_refused() -> None:
     (file,) = homes.HOMES.glob(f"dataset/{HOST}/shoal_rewards_*.py")
-    shortest = imports.resolve(f"{file.stem}:shortest", key="--reward", base=file.parent)
-    assert shortest(completions=["four", "4"]) == [-4, -1]
+    with pytest.raises(UserError, match=r"pickled by another Python, .* source of its functions"):
+        check_python(f"{file.stem}:shortest", file.parent)
