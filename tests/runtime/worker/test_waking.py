@@ -1,4 +1,4 @@
-"""A member that wakes from a suspension takes the others' state, and the sides of a partition are averaged."""
+"""A member that wakes from a suspension takes the others' state, as does the side behind after a long partition."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from runtime.worker.test_member_state import SIZES, at, halves
 from shoal.data import Leases
 from shoal.job import Job
 from shoal.runtime.elastic.replicas import lineage
-from shoal.runtime.elastic.replicas.member_state import MemberState, plan_recovery
+from shoal.runtime.elastic.replicas.member_state import MOST_UPDATES_APART, MemberState, plan_recovery
 from shoal.simulation.virtual.faults import Fault, Freeze, Partition
 from soak import some
 
@@ -68,11 +68,20 @@ def test_a_woken_member_does_not_change_the_result_after_many_epochs(
     assert outcomes[SLEEPER].eval_loss == pytest.approx(train(job, 1)[0]["p0000"].eval_loss, abs=1e-9)
 
 
-def test_a_long_partition_is_still_averaged(make_job: Callable[..., Job], undisturbed_loss: float) -> None:
+def test_a_short_partition_is_averaged(make_job: Callable[..., Job], undisturbed_loss: float) -> None:
     outcomes, _ = train(make_job(*LONG_RUN, MIXINGS["all-reduce"]), 3, Partition(((SLEEPER,),), 0.3, 1.5))
     assert len({outcome.digest for outcome in outcomes.values()}) == 1
     assert outcomes[SLEEPER].twice > 0
     assert outcomes[SLEEPER].eval_loss != pytest.approx(undisturbed_loss, abs=1e-6)
+
+
+def test_a_long_partition_does_not_change_the_result(make_job: Callable[..., Job]) -> None:
+    job = make_job(*LONG_RUN, MIXINGS["all-reduce"], "run.steps=48")
+    outcomes, reports = train(job, 3, Partition(((SLEEPER,),), 0.3, 3.5))
+    apart, together = (report.fields["step"] for peer, report in reports if (peer, report.kind) == (SLEEPER, "members"))
+    assert apart + MOST_UPDATES_APART < together < 48
+    assert len({outcome.digest for outcome in outcomes.values()}) == 1
+    assert outcomes[SLEEPER].eval_loss == pytest.approx(train(job, 1)[0]["p0000"].eval_loss, abs=1e-9)
 
 
 def test_a_woken_member_does_not_change_the_result_of_a_pool(make_job: Callable[..., Job], tmp_path: Path) -> None:
@@ -105,6 +114,20 @@ def test_only_a_lineage_that_trained_little_is_abandoned(
     reports = halves()
     reports["a"] = replace(reports["a"], done=furthest, durations={"y": 10.0})
     reports["b"] = reports["c"] = replace(reports["b"], done=done, durations={"z": seconds})
+    assert receivers(reports) == expected
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("updates", "has_own_data", "expected"),
+    [(16, False, {"a", "b", "c"}), (17, False, {"b", "c"}), (90, True, {"a", "b", "c"})],
+)
+def test_distant_models_are_averaged_only_for_private_data(
+    updates: int, has_own_data: bool, expected: set[str]
+) -> None:
+    reports = halves()
+    reports["a"] = replace(reports["a"], done=10 + updates, has_own_data=has_own_data)
+    reports["b"] = reports["c"] = replace(reports["b"], done=9 + updates, has_own_data=has_own_data)
     assert receivers(reports) == expected
 
 

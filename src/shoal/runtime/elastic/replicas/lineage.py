@@ -124,6 +124,7 @@ class Lineage:
             alone=recovery.alone,
             again=recovery.again,
             twice=recovery.twice,
+            dropped=recovery.dropped[-RECENT:],
         )
 
     def forget(self) -> None:
@@ -167,6 +168,7 @@ class Lineage:
             met=tuple(self._shared_version(mixing, block, done) for block in participant.blocks),
             drawn=drawn,
             first=self.first_steps,
+            has_own_data=self._job.data.private,
             undoable=undoable_rounds(self._world, participant) if self.state.local else -1,
             digests={name: digest for name, digest in self._digests.items() if name != "weights" or self.is_new},
         )

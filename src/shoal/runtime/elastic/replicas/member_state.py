@@ -11,7 +11,8 @@ identifies the buckets that differ.
 
 A member that wakes from a suspension also finds itself alone, and trains its old model until it reaches the others.
 Averaging that model in would set them back, so a lineage that has trained little since the split is *abandoned*: its
-members take the others' state.
+members take the others' state. So do those of a lineage that has been apart for long, because the mean of two distant
+models is worse than either.
 """
 
 from __future__ import annotations
@@ -34,6 +35,9 @@ AWAKE_SHARE = 2 / 3
 """A lineage is abandoned if, since its split from the furthest one, it has done at most `FEW_STEPS`, has seen less than
 `SMALL_SHARE` of that one's samples, or has run for less than `AWAKE_SHARE` of its time. The two sides of a network
 partition run equally long, whatever their speeds."""
+MOST_UPDATES_APART = 16
+"""Lineages are averaged only if the furthest has made no more updates than these since their split. A miniature of the
+pretraining recipe went from a loss of 1.89 to 2.10 when it was averaged after 170, and never recovered."""
 SampleRanges = tuple[tuple[int, int, int], ...]
 """Samples that a worker has trained on, as (step, start, stop) ranges of positions in the data order."""
 
@@ -89,7 +93,9 @@ class MemberState(LineageRecord):
         bases: name → the steps that it contains; see `shoal.runtime.elastic.replicas.bases`.
         snapshot, received: the name of the base that is a snapshot, and the share of it that this member has.
         lag: the steps that its agreed weights lack because they were set back.
+        dropped: the latest lineages that were abandoned for it, and are counted in `twice`.
         is_host: its user waits for the result.
+        has_own_data: no other member can train on its samples, so its work counts after any split.
         is_doubted: its own parameters are not averaged; see `shoal.runtime.elastic.replicas.doubts`.
         digests: name → digest of its job, data and model.
     """
@@ -100,7 +106,9 @@ class MemberState(LineageRecord):
     snapshot: str = ""
     received: float = 0.0
     lag: int = 0
+    dropped: tuple[str, ...] = ()
     is_host: bool = False
+    has_own_data: bool = False
     is_doubted: bool = False
     digests: Mapping[str, str] = field(default_factory=dict)
 
@@ -134,6 +142,7 @@ class RecoveryPlan:
         kept: departed member → the step up to which its work survives.
         again: samples drawn again after failures, since the run began.
         twice: samples that both sides of a partition trained on, since the run began.
+        dropped: as in `MemberState`.
         late: joiners, which wait for a complete state while the others may advance.
     """
 
@@ -146,6 +155,7 @@ class RecoveryPlan:
     again: int
     twice: int
     late: tuple[Peer, ...]
+    dropped: tuple[str, ...] = ()
     durations: Mapping[str, float] = field(default_factory=dict)
 
 
@@ -162,7 +172,7 @@ def plan_recovery(
         sizes, links: the bytes of each bucket and the members' links, by which the senders are chosen.
         local: whether the next epoch takes local steps. When local steps end, the members' models are averaged.
     """
-    heads = heads_of(reports)
+    heads = _merging_heads(reports)
     if not heads:
         return RecoveryPlan(
             transfers=(), leases=Leases(), lines={}, trunk=None, alone={}, kept={}, again=0, twice=0, late=()
@@ -188,16 +198,23 @@ def plan_recovery(
     for each in progress.values():
         leases |= each.leases
     continuing = [report for partition in partitions.values() for report in partition.values()]
+    lines = {name: start for report in continuing for name, start in report.lines.items()}
+    dropped = dict.fromkeys(name for report in continuing for name in report.dropped)
+    ancestries = {line: next(iter(side.values())).lines for line, side in abandoned.items()}
+    # The members of one side may arrive at several meetings.
+    uncounted = {line: side for line, side in abandoned.items() if dropped.keys().isdisjoint(ancestries[line])}
+    dropped |= dict.fromkeys(name for line in uncounted for name in ancestries[line] if name not in lines)
     return RecoveryPlan(
         transfers=tuple(_transfers(reports, partitions, weights, sizes, links or {}, averaged)),
         leases=leases,
-        lines={name: start for report in continuing for name, start in report.lines.items()},
+        lines=lines,
         durations=_durations(continuing),
         trunk=next(iter(partitions[heads[0]].values())).trunk if len(heads) == 1 else None,
         alone={peer: learnt for line in heads if line not in averaged for peer, learnt in progress[line].alone.items()},
         kept={peer: step for each in progress.values() for peer, step in each.kept.items() if peer not in reports},
         again=max(report.again for report in continuing) + sum(each.again for each in progress.values()),
-        twice=max(report.twice for report in continuing) + _count_duplicates(partitions | abandoned, heads),
+        twice=max(report.twice for report in continuing) + _count_duplicates(partitions | uncounted, heads),
+        dropped=tuple(dropped),
         late=tuple(peer for peer, report in sorted(reports.items()) if report.line == NEW),
     )
 
@@ -233,10 +250,34 @@ def heads_of(reports: Mapping[Peer, MemberState]) -> list[str]:
     sides = sides_of(reports)
     if len(sides) < 2:
         return [*sides]
-    done = {line: max(report.done for report in side.values()) for line, side in sides.items()}
-    has_host = {line: any(report.is_host for report in side.values()) for line, side in sides.items()}
-    furthest = max(sides, key=lambda line: (done[line], len(sides[line]), has_host[line]))
+    furthest = _furthest(sides)
     return [line for line in sides if line == furthest or not _is_abandoned(sides[line], sides[furthest])]
+
+
+def _merging_heads(reports: Mapping[Peer, MemberState]) -> list[str]:
+    """The lineages of `heads_of` that enter the model if all their members go on together."""
+    heads = heads_of(reports)
+    if len(heads) < 2 or any(report.has_own_data for report in reports.values()):
+        return heads
+    sides = sides_of(reports)
+    furthest = _furthest(sides)
+    most_samples = MOST_UPDATES_APART * _batch_of(sides[furthest])
+    return [line for line in heads if line == furthest or _since_split(sides[furthest], sides[line])[0] <= most_samples]
+
+
+def _furthest(sides: Mapping[str, Mapping[Peer, MemberState]]) -> str:
+    def standing(line: str) -> tuple[int, int, bool]:
+        members = sides[line].values()
+        return max(report.done for report in members), len(members), any(report.is_host for report in members)
+
+    return max(sides, key=standing)
+
+
+def _batch_of(side: Mapping[Peer, MemberState]) -> int:
+    """The samples of one update of a lineage."""
+    drawn = next(iter(side.values())).drawn
+    assert drawn is not None
+    return sum(drawn.shares[0][1].values())
 
 
 def have_trained_apart(side: Mapping[Peer, MemberState], other: Mapping[Peer, MemberState]) -> bool:
@@ -248,9 +289,7 @@ def _is_abandoned(side: Mapping[Peer, MemberState], furthest: Mapping[Peer, Memb
     """Whether the members of one lineage have trained little since their split from the `furthest` one."""
     samples, seconds = _since_split(side, furthest)
     most_samples, most_seconds = _since_split(furthest, side)
-    drawn = next(iter(side.values())).drawn
-    assert drawn is not None
-    batch = sum(drawn.shares[0][1].values())
+    batch = _batch_of(side)
     return samples <= FEW_STEPS * batch or samples < SMALL_SHARE * most_samples or seconds < AWAKE_SHARE * most_seconds
 
 
