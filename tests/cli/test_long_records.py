@@ -84,7 +84,7 @@ def test_a_limit_on_memory_shortens_the_sequence(home):
     assert 2500 < length.value < 2600 and "do not fit this machine's memory" in length.reason
 
 
-def test_a_script_is_warned_with_the_value_that_holds_the_records(shoal, home, little_memory):
+def test_a_dry_run_warns_with_the_value_that_holds_the_records(shoal, home, little_memory):
     with pytest.warns(Notice, match=f"{LOST}: `--set data.sequence=4064` holds them all"):
         assert shoal("finetune", "model", FILE, "--dry-run").status == 0
     assert sequence.shortfall_of(chosen_job("data.sequence=4064", trains=False)) is None
@@ -96,7 +96,17 @@ def test_records_beyond_the_context_need_another_model(shoal, home):
         assert shoal("finetune", "model", FILE, "--dry-run").status == 0
 
 
-@pytest.mark.parametrize(("typed", "starts"), [("y\n", True), ("\n", False), ("no\n", False), ("", True)])
+@pytest.mark.parametrize(("context", "options"), [(2048, ()), (32_768, ("--resume",))])
+def test_a_script_loses_records_only_at_a_length_that_it_has_set(shoal, home, little_memory, context, options):
+    save_model(home / "model", "llama", num_hidden_layers=1, max_position_embeddings=context)
+    with mock.patch("shoal.launcher.internal.fixed.train", return_value=0) as train:
+        ran = shoal("finetune", "model", FILE, *options)
+        assert (ran.status, train.called) == (2, False)
+        assert LOST in ran.err and "`--set data.sequence=2048` accepts the loss" in ran.err
+        assert shoal("finetune", "model", FILE, "--set", "data.sequence=2048").status == 0
+
+
+@pytest.mark.parametrize(("typed", "starts"), [("y\n", True), ("\n", False), ("no\n", False), ("", False)])
 def test_a_terminal_asks_before_training(shoal, home, little_memory, monkeypatch, typed, starts):
     monkeypatch.setattr(questions, "is_interactive", lambda: True)
     monkeypatch.setattr(questions, "typed_line", lambda deadline_s: typed)

@@ -19,7 +19,7 @@ from shoal.runtime.preparation.choices.sequence import SEQUENCE, Shortfall, shor
 from shoal.utils import toml
 
 ANSWER_S = 120.0
-"""Without an answer by then, the user has left the run to itself, and it starts."""
+"""Without an answer by then, the user has left, and the run does not start."""
 
 
 def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
@@ -48,25 +48,28 @@ def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
         )
     written = with_written_job(spec, settings, emit, command="finetune", dry_run=source.dry_run)
     is_default = any(setting.key == SEQUENCE and setting.reason for setting in settings)
-    if shortfall := shortfall_of(finetuning.chosen_job(settings)):
-        _confirm(shortfall, emit, asks=is_default and not (source.dry_run or spec.resume))
+    job = finetuning.chosen_job(settings)
+    if shortfall := shortfall_of(job):
+        resumes = spec.resume and finetuning.stored_jobs_of(job, spec.runs, hosted=is_hosted or source.private)
+        if is_default and not (source.dry_run or resumes):
+            _confirm(shortfall, emit)
+        else:
+            warnings.warn(str(shortfall), Notice, stacklevel=2)
     return written
 
 
-def _confirm(shortfall: Shortfall, emit: Emit, *, asks: bool) -> None:
-    """Ask whether to train without much of the data. If nobody is there to answer, warn.
+def _confirm(shortfall: Shortfall, emit: Emit) -> None:
+    """Ask whether to train without much of the data.
 
     Raises:
-        UserError: the user has not agreed.
+        UserError: the user has not agreed, or nobody is there to answer.
     """
-    text = f"{shortfall.problem}: {shortfall.remedy}"
-    if asks and questions.is_interactive():
-        emit(Prompt(f"{text}.\nTrain anyway? [y/N]"))
-        if line := questions.typed_line(ANSWER_S):
-            if questions.ANSWERS.get(line.strip().lower()):
-                return
-            raise UserError("too much of the data would be lost", key=SEQUENCE, hint=shortfall.remedy)
-    warnings.warn(text, Notice, stacklevel=2)
+    if questions.is_interactive():
+        emit(Prompt(f"{shortfall}.\nTrain anyway? [y/N]"))
+        if questions.ANSWERS.get((questions.typed_line(ANSWER_S) or "").strip().lower()):
+            return
+    hint = f"{shortfall.remedy}; `--set {SEQUENCE}={shortfall.sequence}` accepts the loss"
+    raise UserError(shortfall.problem, key=SEQUENCE, hint=hint)
 
 
 def with_written_job(

@@ -34,7 +34,7 @@ HELD_SHARE_WITH_FRIENDS = 0.95
 OUTLIER = 1.5
 """The ratio from which a record counts as far longer."""
 MUCH = 0.1
-"""From this share of records that are dropped or truncated, the user is told before training."""
+"""From this share of records that are dropped or truncated, training needs the user's consent."""
 TRIED_LENGTHS = 15
 """A search among these takes four plans, and each tokenises the records again."""
 _TOO_FEW_KEYS = ("data.files", "data.held_out", "data.validation")
@@ -101,10 +101,14 @@ def fit_sequence(draft: Draft, workers: int | None, memory_bytes: float | None) 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shortfall:
-    """Much of the data does not fit into a job's sequence."""
+    """Much of the data does not fit into a job's `sequence`."""
 
+    sequence: int
     problem: str
     remedy: str
+
+    def __str__(self) -> str:
+        return f"{self.problem}: {self.remedy}"
 
 
 def shortfall_of(job: Job) -> Shortfall | None:
@@ -128,7 +132,7 @@ def shortfall_of(job: Job) -> Shortfall | None:
     else:
         held = "them all" if needed <= context else "as much as the model's context"
         remedy = f"`--set {SEQUENCE}={min(needed, context)}` holds {held}, and needs more memory"
-    return Shortfall(problem=problem, remedy=remedy)
+    return Shortfall(sequence=job.data.sequence, problem=problem, remedy=remedy)
 
 
 def context_of(job: Job) -> int | None:
