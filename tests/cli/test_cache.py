@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,9 @@ from shoal.utils import cache
 from shoal.utils.pieces import Artifact
 
 ENTRY_BYTES = 100_000
+LENT = Path(__file__).parents[1] / "released/members/lent/bob/runs"
+HOST = "anna-f344slsb"
+"""Of the run in `LENT`."""
 
 
 @pytest.fixture(autouse=True)
@@ -148,6 +152,18 @@ def test_a_lent_machine_deletes_old_runs_but_no_unfinished_pool(tmp_path: Path) 
     pool.summary.write_text('{"status": "done"}')
     storage.shrink(runs, 1, run)
     assert [folder.root.exists() for folder in folders] == [False, True, False, False]
+
+
+@pytest.mark.parametrize(("missing", "days", "stays"), [(HOST, 6, True), (HOST, 8, False), ("friend", 0, False)])
+def test_a_lent_machine_keeps_a_result_that_its_host_lacks(
+    tmp_path: Path, missing: str, days: int, stays: bool
+) -> None:
+    folder = joined_run(tmp_path / "lent")
+    shutil.copy(next(LENT.glob("*/*/1/plan.json")), folder.plan)
+    folder.summary.write_text(json.dumps({"status": "done", "missing": [missing]}))
+    os.utime(folder.summary, (0, time.time() - days * 24 * 3600))
+    storage.shrink(tmp_path / "lent", 1, b"another run")
+    assert folder.root.exists() == stays
 
 
 @pytest.mark.system

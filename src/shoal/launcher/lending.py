@@ -32,8 +32,6 @@ from shoal.utils.text import printable, size
 
 REUNION_S = 30.0
 """How long a lent machine's workers have to find a host that has restarted their run."""
-KEEP_FOR = "7d"
-"""How long it keeps the result for a host that is absent at the end."""
 DISK_EVERY_S = 5.0
 DISK_SHARE = 0.02
 """With very many files, the disk is measured less often, so that this takes at most this share of a core."""
@@ -177,7 +175,7 @@ class Lender:
         self.announce("joining", f"joining a run of {self._host}")
         assert isinstance(self._spec.source, JoinSource)
         allowed = self._spec.source.allow
-        source = JoinSource(invitation=invitation_or_folder, allow=allowed, lent=True, keep_for=KEEP_FOR)
+        source = JoinSource(invitation=invitation_or_folder, allow=allowed, lent=True, keep_for=f"{storage.KEEP_DAYS}d")
         spec = replace(self._spec, source=source)
         self._run = LentRun(spec, self._disk_bytes, self._on_report if self._as_json else None)
 

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import json
 import shutil
+import time
 from contextlib import suppress
 from pathlib import Path
 
+from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.runtime.members import cache_space
 from shoal.runtime.roster.active_runs import is_going_on
 from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.worker import RunFolder
 from shoal.utils import cache
+
+KEEP_DAYS = 7
+"""How long a lent machine keeps the result for a host that is absent at the end."""
 
 
 def shrink(runs: Path, limit_bytes: int, current: bytes) -> int:
@@ -44,9 +49,20 @@ def _dispensable(runs: Path, current: bytes) -> list[Path]:
         folder = RunFolder(job.parent.resolve())
         with suppress(OSError, UserError):
             is_active = NetworkFolder(folder.root).charter.run == current or is_going_on(folder.root)
-            if not is_active and (not folder.replicas("").exists() or _has_finished(folder)):
+            is_needed = _is_owed(folder) or (folder.replicas("").exists() and not _has_finished(folder))
+            if not (is_active or is_needed):
                 started_at[folder.root] = job.stat().st_mtime
     return sorted(started_at, key=started_at.__getitem__)
+
+
+def _is_owed(folder: RunFolder) -> bool:
+    """Whether the run has lately finished without its host, so that this may be the only copy of its model."""
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        is_recent = time.time() - folder.summary.stat().st_mtime < KEEP_DAYS * 24 * 3600
+        missing = json.loads(folder.summary.read_bytes())["missing"]
+        hosts = Plan.from_json(folder.plan.read_text("utf-8")).peers
+        return is_recent and any(peer in missing for peer in hosts)
+    return False
 
 
 def _has_finished(folder: RunFolder) -> bool:
