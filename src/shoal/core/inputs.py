@@ -22,7 +22,7 @@ from pydantic import BaseModel, ConfigDict
 from torch import Tensor
 
 from shoal.data import Corpus
-from shoal.data.listing import kind_of
+from shoal.data.listing import Listing, kind_of, list_files
 from shoal.data.packing import IGNORE, Packed
 from shoal.data.records.system_prompts import system_prompt_of
 from shoal.data.records.template_usage import (
@@ -31,7 +31,6 @@ from shoal.data.records.template_usage import (
 )
 from shoal.data.shards import ShardedCorpus, local_names
 from shoal.data.shards.corpus import KEPT_INDEX
-from shoal.data.splits import find_files
 from shoal.data.tasks.image_folders import is_image
 from shoal.data.text import TextCorpus
 from shoal.errors import UserError
@@ -39,10 +38,13 @@ from shoal.job import Job
 from shoal.job.paths import absolute
 from shoal.models import partial
 from shoal.utils import cache
+from shoal.utils.files import write_whole
 
 RECORD = "inputs.json"
 TOKENS = "data.tokens"
 PRETRAINED = "pretrained"
+READING = 1
+"""The version of the rules by which files are listed and read. Increase it when they leave out more."""
 _SAMPLED = 64
 _RESTORES = 3
 
@@ -75,6 +77,9 @@ class Record(BaseModel):
         stamp: see `stamp_of`.
         digest: of the corpus; of private data, `contents_of`.
         outline: None if a source of the user's has classes or padding of its own types.
+        reading: the `READING` that the run's copy of its data conforms to.
+        earlier_digest: the `digest` before the copy was adapted to that; see `shoal.runtime.preparation.rereading`.
+            Such a copy is read instead of the files, which might give other held-out data.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -85,6 +90,8 @@ class Record(BaseModel):
     stamp: str | None
     digest: str
     outline: Outline | None
+    reading: int = 0
+    earlier_digest: str | None = None
 
 
 class _NoSamples:
@@ -121,6 +128,10 @@ def record_in(inputs: Path | None) -> Record | None:
     return None
 
 
+def write_record(inputs: Path, record: Record) -> None:
+    write_whole(inputs / RECORD, record.model_dump_json(indent=1) + "\n")
+
+
 def outline_of(corpus: Any) -> Outline | None:
     """None if the corpus has values that cannot be stored."""
     with suppress(ValueError):
@@ -155,11 +166,16 @@ def has_prompts(corpus: Corpus) -> bool:
     return bool((targets[:, 0] == IGNORE).any())
 
 
-def _data_files(job: Job) -> list[Path]:
+def listings_of(job: Job) -> list[Listing]:
+    """Those of the local training files, and of the validation files."""
     is_sharded = job.data.source == "shards"
     lists = [local_names(names or ()) if is_sharded else names for names in (job.data.files, job.data.validation)]
     is_data = is_image if job.data.source == "images" else kind_of(job.data.source, job.data.fields)
-    return [path for patterns in lists if patterns for path in find_files(patterns, job.base, is_data=is_data)]
+    return [list_files(patterns, job.base, is_data=is_data) for patterns in lists if patterns]
+
+
+def _data_files(job: Job) -> list[Path]:
+    return [path for listing in listings_of(job) for path in listing.files]
 
 
 def stamp_of(job: Job) -> str | None:
@@ -185,12 +201,18 @@ def contents_of(job: Job) -> str:
 
 def reads_copy(job: Job) -> bool:
     """Whether the data files have changed or gone, and the job's run has a copy of their tokens."""
-    if _copy_of(job) is None or (record := record_in(job.inputs)) is None:
+    if copy_of(job) is None or (record := record_in(job.inputs)) is None:
         return False
     return record.stamp is None or stamp_of(job) != record.stamp
 
 
-def _copy_of(job: Job) -> Path | None:
+def has_adapted_copy(job: Job) -> bool:
+    """Whether the job's run has a copy of its data from an earlier version, which stands for its files."""
+    record = record_in(job.inputs)
+    return record is not None and record.earlier_digest is not None and copy_of(job) is not None
+
+
+def copy_of(job: Job) -> Path | None:
     """The token file or the index of shards that the job's run has kept."""
     copies = [] if job.inputs is None else [job.inputs / TOKENS, job.inputs / KEPT_INDEX]
     return next((copy for copy in copies if copy.is_file()), None)
@@ -198,7 +220,7 @@ def _copy_of(job: Job) -> Path | None:
 
 def has_index(job: Job) -> bool:
     """Whether the job's run has kept an index of shards."""
-    return (copy := _copy_of(job)) is not None and copy.name == KEPT_INDEX
+    return (copy := copy_of(job)) is not None and copy.name == KEPT_INDEX
 
 
 def with_index_file(job: Job, path: str) -> Job:
@@ -215,17 +237,17 @@ def with_token_file(job: Job, path: str) -> Job:
 
 
 def with_available_data(job: Job) -> Job:
-    """`job` with the run's copy of its data, if it `reads_copy`.
+    """`job` with the run's copy of its data, if it `reads_copy` or `has_adapted_copy`.
 
     The kept index of shards also serves while the files are at their place: a new one might have another order.
     """
-    copy = _copy_of(job)
+    copy = copy_of(job)
     if copy is None or (record := record_in(job.inputs)) is None:
         return job
     if copy.name == TOKENS:
-        return with_token_file(job, str(copy)) if reads_copy(job) else job
+        return with_token_file(job, str(copy)) if has_adapted_copy(job) or reads_copy(job) else job
     is_in_place = record.files == absolute(job.data.files, job.base)
-    return with_index_file(job, str(copy)) if is_in_place or reads_copy(job) else job
+    return with_index_file(job, str(copy)) if is_in_place or has_adapted_copy(job) or reads_copy(job) else job
 
 
 def restore_model(job: Job) -> bool:

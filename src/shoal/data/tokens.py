@@ -146,6 +146,11 @@ def _write_all[T](
     file.write(text + _TAIL.pack(len(text), MAGIC))
 
 
+def split_after(ids: NDArray[Any], end: int) -> list[NDArray[Any]]:
+    """The documents in `ids`, each up to and including the id `end`. The last one may lack it."""
+    return [each for each in np.split(ids, np.flatnonzero(ids == end) + 1) if len(each)]
+
+
 def key_of(files: Sequence[Path], *parts: object) -> str:
     """The cache key of `files`: a hash of their paths, sizes and modification times, and of `parts`."""
     h = hashlib.sha256(repr(parts).encode())

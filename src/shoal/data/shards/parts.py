@@ -13,6 +13,8 @@ from pydantic import BaseModel, ConfigDict, Field
 Content = bytes | NDArray[Any]
 """A document: text in UTF-8, or ready token ids."""
 HASH = r"^[0-9a-f]{16,32}$"
+REMOTE_FORMAT = 2
+"""Cache version of parts without a digest. Increase it when the same records would give other documents."""
 LARGE_BYTES = 1 << 25
 """A larger part is one that its reader could not cut, such as a compressed file on the Hub. It is a block by itself."""
 
@@ -71,7 +73,7 @@ class Part(Stored):
     @property
     def identity(self) -> object:
         """The values that decide the part's tokens, without local paths."""
-        source = self.digest or (self.file, self.place)
+        source = self.digest or (self.file, self.place, REMOTE_FORMAT)
         return source, self.opens, self.closes, self.tail, self.is_tail, *self.omitted
 
 

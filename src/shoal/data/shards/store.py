@@ -52,7 +52,7 @@ class Store:
         name = index.digest if index.is_public else index.tokenizer
         self.folder = cache.use(cache.cache_folder() / f"{name}{SUFFIX}")
         self._tokenizer = tokenizer
-        self._kept = kept
+        self.kept = kept
         self._mutex = threading.Lock()
         self._queue = deque[int]()
         self._threads = 0
@@ -62,8 +62,8 @@ class Store:
         """The shard's file, or its place in the cache if there is none."""
         name = f"{self.index.shards[number].key}.tokens"
         cached = self.folder / name
-        if self._kept is not None and not cached.is_file() and (self._kept / name).is_file():
-            return self._kept / name
+        if self.kept is not None and not cached.is_file() and (self.kept / name).is_file():
+            return self.kept / name
         return cached
 
     def has(self, number: int) -> bool:

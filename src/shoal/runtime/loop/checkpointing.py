@@ -17,6 +17,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from shoal.core import inputs
 from shoal.core.decisions import decide_at_leader
 from shoal.core.state import checkpoint, merge, snapshot
 from shoal.core.state.best import Best, as_meta, in_meta
@@ -96,7 +97,9 @@ class Saver:
     def notes(self, step: int) -> list[str]:
         """Warnings for a user who resumes from the checkpoint of `step`."""
         notes = [f"skipped {why}" for why in checkpoint.damages(self._folder, after=step)]
-        if checkpoint.find(self._folder, step).meta.get("corpus", self._corpus) != self._corpus:
+        record = inputs.record_in(self._job.inputs)
+        known = (self._corpus, record and record.earlier_digest)  # the launcher has described the second
+        if checkpoint.find(self._folder, step).meta.get("corpus", self._corpus) not in known:
             notes.append("the data has changed since that checkpoint: the run continues with the current data")
         return notes
 

@@ -37,7 +37,7 @@ from shoal.runtime.members.visit import (
     relays_of,
     replying,
 )
-from shoal.runtime.preparation import consent, private_data, relocation, resuming
+from shoal.runtime.preparation import consent, private_data, relocation, rereading, resuming
 from shoal.runtime.preparation.devices import warn_of_unusable_gpus
 from shoal.runtime.preparation.gpu_choice import earlier_gpus
 from shoal.runtime.preparation.precision import check_precision
@@ -233,6 +233,7 @@ def prepare_rejoin(
         resuming.note_changed_data(stored.job, folder)
         prepared = _prepare_local(stored.job, stored.plan, folder, names, resources, gpu_names)
         return _started(replace(prepared, resume=True), reach)
+    rereading.refuse_earlier_data(folder, json.loads(result.taken.manifest)["corpus"])
     if invitation is None or not data:
         private_data.refuse_less_privacy(stored.job, result.taken.job)
     job = _with_settings(_updated(stored.job, result.taken), settings)
@@ -297,6 +298,7 @@ def _stored_run(
     stored = read(folder)
     job = stored.job
     relocation.check_base_model(job, folder)
+    rereading.update(job, folder)
     job = consent.with_allowed_rewards(job, {*allowed, *consent.callables_in(job)}, job.base)
     is_new = bool(files) and not (job.data.private and list(files) == absolute(job.data.files, job.base))
     if is_new:

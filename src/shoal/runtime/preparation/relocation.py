@@ -13,6 +13,7 @@ import shutil
 import warnings
 from collections.abc import Collection, Sequence
 from pathlib import Path
+from typing import Any
 
 from shoal.core import inputs, loading
 from shoal.core.inputs import Record
@@ -31,7 +32,7 @@ from shoal.runtime.preparation import consent
 from shoal.runtime.worker import RunFolder
 from shoal.utils import cache, hub
 from shoal.utils.cache import cache_folder
-from shoal.utils.files import duplicate, write_whole
+from shoal.utils.files import duplicate
 
 _COPIES = {
     "data.tokenizer": ("tokenizer", "tokenizer.json"),
@@ -70,22 +71,20 @@ def store(job: Job, folder: RunFolder, world: str, *, skeleton: Sequence[partial
         _keep_copy(job, key, root)
     if job.model.pretrained is not None:
         partial.keep(published.model_folder(job), root / inputs.PRETRAINED, skeleton)
-    if earlier is not None and inputs.reads_copy(job):
-        stamp = earlier.stamp
-        files = earlier.files
+    origin: dict[str, Any]
+    if earlier is not None and (inputs.has_adapted_copy(job) or inputs.reads_copy(job)):
+        origin = earlier.model_dump(include={"stamp", "files", "reading", "earlier_digest"})
     else:
-        stamp = inputs.stamp_of(job)
-        files = absolute(job.data.files, job.base)
+        origin = {"stamp": inputs.stamp_of(job), "files": absolute(job.data.files, job.base), "reading": inputs.READING}
         _keep_tokens(job, corpus, root / inputs.TOKENS, hosted=world == "open")
     record = Record(
         world=world,
         run_folder=str(folder.root.resolve()),
-        files=files,
-        stamp=stamp,
         digest=inputs.contents_of(job) if job.data.private else corpus.digest(),
         outline=outline,
+        **origin,
     )
-    write_whole(root / inputs.RECORD, record.model_dump_json(indent=1) + "\n")
+    inputs.write_record(root, record)
     return job.with_inputs(root)
 
 
@@ -158,6 +157,11 @@ def _keep_copy(job: Job, key: str, root: Path) -> None:
 def is_received(path: Path) -> bool:
     """Whether `path` is in Shoal's cache or among a run's inputs, and so none of the user's own files."""
     return path.is_relative_to(cache_folder()) or (path.parent / inputs.RECORD).is_file()
+
+
+def has_received_data(job: Job) -> bool:
+    """Whether the job's data has come from another member, or is a token file."""
+    return any(is_received(job.base / path) or path.endswith(".tokens") for path in job.data.files)
 
 
 def restored(job: Job, folder: RunFolder, *, given: Collection[str] = ()) -> Job:

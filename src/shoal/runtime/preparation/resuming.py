@@ -24,7 +24,7 @@ from shoal.job import Job, published
 from shoal.job.paths import DATA_KEYS, LOCAL_KEYS, MODEL_KEYS, PATH_KEYS, absolute, paths_of, value_of
 from shoal.job.stored import load_stored, resumed
 from shoal.runtime.loop.resume_checks import refuse_other_job, trained_by
-from shoal.runtime.preparation import relocation
+from shoal.runtime.preparation import relocation, rereading
 from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.worker import RunFolder
 from shoal.utils.files import job_file_of
@@ -89,6 +89,7 @@ def request(
     else:
         chosen = _best(candidates, as_written=True) or candidates[0]
     _refuse_other_inputs(chosen, as_written=world != "open")
+    _update_data(chosen)
     return _with_same_shards(_with_kept_data(chosen))
 
 
@@ -134,7 +135,13 @@ def _named(folder: RunFolder, overrides: Sequence[str], world: World) -> Request
     if world == "open" and chosen.stored is not None and chosen.stored.data.private != job.data.private:
         raise job.error("data.private", "the members have joined with the other value", hint="start a new run")
     _refuse_other_inputs(chosen, as_written=world != "open")
+    _update_data(chosen)
     return _with_same_shards(chosen)
+
+
+def _update_data(chosen: Request) -> None:
+    if chosen.stored is not None and chosen.folder is not None:
+        rereading.update(chosen.stored, chosen.folder)
 
 
 def _candidate(job: Job, folder: RunFolder, world: World, *, elastic: bool) -> Request:
@@ -288,14 +295,18 @@ def _refuse_other_inputs(chosen: Request, *, as_written: bool) -> None:
 def _with_kept_data(chosen: Request) -> Request:
     """A job file's run continues with its data as it is now, and with the run's copy only if that is gone.
 
-    A run that has trained on shards always continues with its own index of them.
+    A run that has trained on shards always continues with its own index of them. A run of an earlier version keeps
+    its copy while the files stay as they are.
     """
     stored = chosen.stored
     if stored is None or chosen.folder is None:
         return chosen
     has_shards = inputs.has_index(stored) and bool(checkpoint.committed(chosen.folder.checkpoints))
     keys = [key for key in DATA_KEYS if key != "data.tokenizer" or not has_shards]  # it may be the run's copy
-    if (not has_shards and inputs.stamp_of(chosen.job) is not None) or _other_key(chosen, keys, as_written=True):
+    reads_files = inputs.stamp_of(chosen.job) is not None
+    if inputs.has_adapted_copy(stored) and not inputs.reads_copy(chosen.job.with_inputs(stored.inputs)):
+        reads_files = False
+    if (not has_shards and reads_files) or _other_key(chosen, keys, as_written=True):
         return chosen
     if has_shards and not _has_same_tokenizer(chosen.job, stored):
         return chosen
@@ -328,8 +339,7 @@ def note_changed_data(job: Job, folder: RunFolder) -> None:
     """Say which data a resumed run uses if the user's files have changed since it last ran."""
     record = inputs.record_in(folder.inputs)
     stamp = inputs.stamp_of(job)
-    received = any(relocation.is_received(job.base / path) or path.endswith(".tokens") for path in job.data.files)
-    if record is None or received or stamp == record.stamp:
+    if record is None or relocation.has_received_data(job) or stamp == record.stamp:
         return
     files = ", ".join(job.data.files)
     if inputs.reads_copy(job):
