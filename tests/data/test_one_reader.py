@@ -172,6 +172,11 @@ def test_a_first_record_without_text_is_dropped_like_any_other() -> None:
     assert len(sharded(save("b.jsonl", [{"header": 1}, *numbered(200)]))[0]) == 200
 
 
+def test_a_row_with_only_a_prompt_is_dropped_by_both() -> None:
+    Path("a.csv").write_text("```csv\nquestion,answer\n1 + 1,2\n```\n")
+    assert sharded("a.csv")[0] == ["1 + 1\n\n2"] and len(whole("a.csv")[0]) == 1
+
+
 def test_shards_leave_out_the_answers_that_are_not_to_be_learned() -> None:
     asked = {"role": "user", "content": "asked"}
     parts = [{"type": "text", "text": "given ", "train": False}, {"type": "text", "text": "right"}]

@@ -176,7 +176,7 @@ def _fields_of(record: Mapping[str, Any], usual: Sequence[str], name: str, *, ex
     if exact:
         return without_rejected(usual) if len(usual) > 1 else usual
     if not (tiers := known_forms(tuple(record))):
-        return usual
+        return () if known_forms(tuple(usual)) else usual  # a prompt without its answer, or the like
     forms = fitting(record, tiers)
     if len(forms) > 1:
         raise unclear(list(record), name)
