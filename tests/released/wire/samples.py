@@ -35,6 +35,7 @@ from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.invitation import Contact, Invitation
 from shoal.transport.peering.keys import key_part, peer_name
 from shoal.transport.peering.organisers import Orders, SignedOrders
+from shoal.transport.wire import Wire
 from shoal.utils.pieces import PIECE_BYTES, Artifact
 from shoal.utils.transfer_rate import DownloadStatus
 
@@ -82,7 +83,7 @@ async def _handshakes() -> dict[str, bytes]:
     found = dict(zip(("handshake", "its answer", "its confirmation", "a further stream"), written, strict=True))
 
     socket = mock.Mock()
-    greeting.answer(socket, HOST, "a reason")
+    greeting.answer(Wire(socket), HOST, "a reason")
     return found | {
         "ALPN": engine.PROTOCOL + b" " + engine.SIDE_PROTOCOL,
         "ALPN of an echo": engine.ECHO_PROTOCOL,
