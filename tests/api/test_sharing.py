@@ -190,13 +190,13 @@ def test_a_trainer_that_stops_early_keeps_the_checkpoint_of_its_choice_and_ends_
 ) -> None:
     use_trainer(group, tmp_path, "SFTTrainer", 400)
     host = group.start("host", "trl_script.py", WORST=1)
-    friend = group.start("friend", "trl_script.py", **host.invitation())
+    friend = group.start("friend", "trl_script.py", WORST=1, **host.invitation())
     friend.trains_with_a_friend()
     group.pace(0.02)
     host.until(lambda: 110 in host.reports())
     (host.home / "stop").touch()
     ended = host.result()
-    friend.result()
+    assert_equal(friend.result(), ended)
     assert max(host.reports()) == 199 <= max(friend.reports()) < 299
     chosen = json.loads((host.home / "out/checkpoint-200/trainer_state.json").read_text())["best_model_checkpoint"]
     assert chosen.endswith("-100")
