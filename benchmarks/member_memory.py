@@ -6,7 +6,8 @@ A host and a friend with separate homes train for three steps, in a network that
 cache is empty. A member's memory is the sum over its processes of their proportional set size, so pages that forked
 processes share count once. Mapped files, such as libraries, are left out. Exits with 1 if a member exceeds its offer.
 
-Result, measured once with offers of 800 MB: the members peak at 762 and 732 MB.
+Results, measured once with one step. With torch 2.16's build for CUDA and offers of 1.1 GB, the members peak at 1.07
+and 1.01 GB. With torch 2.10's build for CPUs and offers of 800 MB, they peak at 788 and 752 MB.
 """
 
 from __future__ import annotations
@@ -107,7 +108,7 @@ def measure(job: Path, memory: str, steps: int, root: Path) -> list[Member]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("job", nargs="?", type=Path, default=ROOT / "examples" / "finetune" / "job.toml")
-    parser.add_argument("--memory", default="800 MB")
+    parser.add_argument("--memory", default="1.1 GB")
     parser.add_argument("--steps", type=int, default=3)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as root, offline() as inside:

@@ -25,6 +25,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from shoal.runtime.elastic.stages.checkpoint_timer import REPLICATE_S, REPLICATION_SHARE
+from shoal.utils.heap import build_bytes
 
 sys.path.append(str(Path(__file__).parents[1] / "tests"))
 import friends  # pyright: ignore[reportMissingImports]
@@ -64,7 +65,8 @@ def main() -> None:
         friends.homes(root := options.keep or Path(scratch), "50 Mbps") as start,
     ):
         (job := root / "job.toml").write_text(JOB.format(model=MODEL, data=options.data.resolve(), every=EVERY))
-        relay, flags = start("relay", "relay").until(None)["invitation"], ("--memory", "850 MB", "--threads", "1")
+        relay = start("relay", "relay").until(None)["invitation"]
+        flags = ("--memory", f"{850e6 + build_bytes():.0f} B", "--threads", "1")
         witness = start("first", "host", str(job), "--relay", relay, *flags, hub=True)
         invitation = witness.until("invitation")["invitation"]
         victim = start("second", "join", invitation, *flags, hub=True)

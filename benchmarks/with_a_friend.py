@@ -43,6 +43,7 @@ import _cores
 
 from shoal import cluster as clusters
 from shoal.simulation import lab as labs
+from shoal.utils.heap import build_bytes
 
 CLUSTER = """
 defaults.within_island = {{ latency = "{latency}", bandwidth = "{link}" }}
@@ -162,7 +163,9 @@ def main() -> None:
     parser.add_argument("--records", type=int, default=256)
     parser.add_argument("--longest", type=int, default=sys.maxsize, help="skip lines of more characters than this")
     parser.add_argument("--link", default="50 Mbps")
-    parser.add_argument("--memory", default="990 MB", help="the default is just too little for one member")
+    parser.add_argument(
+        "--memory", default=f"{990e6 + build_bytes():.0f} B", help="the default is just too little for one member"
+    )
     parser.add_argument("--keep", type=Path, help="work in this existing folder, and keep it")
     options = parser.parse_args()
     if unknown := {*options.rows} - {*ROWS}:

@@ -27,9 +27,9 @@ GROWTH_BYTES = 12e6
 """Minimum growth between trims, so that a process whose tensors fill the budget does not trim constantly."""
 RESERVED_BYTES = 220e6
 """Thread stacks and BLAS buffers, which count against ``ulimit -d`` although little of them is ever touched."""
-GPU_BUILD_BYTES, GPU_BUILD_DATA_BYTES = 185e6, 630e6
-"""What importing torch's build for CUDA 13 takes beyond a CPU build, also without a GPU: private resident memory, and
-memory that counts against ``ulimit -d``. That build is the default on Linux."""
+GPU_BUILD_BYTES, GPU_BUILD_DATA_BYTES = 260e6, 630e6
+"""What torch's build for CUDA 13 and Triton take beyond a CPU build, also without a GPU: private resident memory of a
+launcher and its workers together, and each one's memory under ``ulimit -d``. That build is the default on Linux."""
 MEMBER_BYTES = 110e6
 """Overhead of an elastic run's member beyond its planned memory: connections, downloads and the planner."""
 TRIMMED_MEMBER_BYTES = 45e6
