@@ -251,11 +251,15 @@ def test_texts_have_splits_only_if_every_file_is_one(tmp_path: Path) -> None:
     assert (bytes(rows.train), bytes(rows.held_out)) == (b"train.txt\0", b"more.txt\0")
 
 
-def test_validation_files_replace_the_share_and_overlap_is_named(tmp_path: Path) -> None:
+def test_validation_files_replace_the_share_and_overlap_is_dropped(tmp_path: Path) -> None:
     write(tmp_path / "b.jsonl", [{"text": "new"}, {"text": "old 3"}])
     corpus, notices = load(tmp_path, [{"text": f"old {k}"} for k in range(9)], validation=["b.jsonl"], held_out=0.5)
-    assert (len(shown(corpus)), shown(corpus, held_out=True)) == (9, ["n[ew]", "o[ld 3]"])
-    assert notices == ["noted 1 record: in both the validation and the training data (b.jsonl, record 2)"]
+    assert (len(shown(corpus)), shown(corpus, held_out=True)) == (9, ["n[ew]"])
+    assert notices == ["dropped 1 record: a copy of training data (b.jsonl, record 2)"]
+    write(tmp_path / "b.jsonl", [{"text": "old 3"}])
+    corpus, notices = load(tmp_path, validation=["b.jsonl"])
+    assert shown(corpus, held_out=True) == ["o[ld 3]"]
+    assert notices == ["noted 1 record: in both the validation and the training data (b.jsonl, record 1)"]
     for name, problem in {"a.jsonl": "it names every file of data.files", "c.jsonl": "no file matches"}.items():
         with pytest.raises(UserError, match=f"data.validation: {problem}"):
             load(tmp_path, validation=[name])

@@ -46,6 +46,7 @@ def documents(tokens):
     ("files", "settings", "refused"),
     [
         (["web.jsonl", "club.txt"], {"fields": ["text"]}, "club.txt"),
+        (["web.jsonl", "german"], {}, "web.jsonl"),
         (["web.jsonl", "german"], {"source": "records"}, "a.txt"),
         (["tokens.bin", "german"], {}, "tokens.bin"),
         (["tokens.bin", "club.txt"], {}, "club.txt"),
@@ -64,6 +65,11 @@ def test_what_a_shell_names_beside_the_data_is_not_refused():
     write({"web.jsonl": TEXTS, "README.md": "cod", "empty.txt": ""})
     corpus = load("README.md", "empty.txt", "web.jsonl", fields=["text"], held_out=0)
     assert documents(training_tokens(corpus)) == TEXTS
+
+
+def test_records_beside_a_readme_are_not_read_as_plain_text():
+    write({"set/web.jsonl": TEXTS, "set/README.md": "cod"})
+    assert documents(training_tokens(load("set", held_out=0))) == TEXTS
 
 
 @pytest.mark.parametrize(
@@ -104,9 +110,15 @@ def test_a_validation_split_is_held_out_only_if_it_belongs_to_the_corpus(large, 
     assert [*(splits.validation if is_held_out else splits.skipped)] == [Path(f"{validation}.jsonl").resolve()]
 
 
-def test_a_small_last_file_is_not_the_held_out_text():
-    write({"a.txt": "".join(TEXTS), "b.txt": "#" * 600})
-    assert b"#" not in load("a.txt", "b.txt").held_out.tokens.tobytes()
+@pytest.mark.parametrize(("names", "count"), [(["."], 1), (["books", "club.txt"], 4)])
+def test_a_small_last_file_is_not_the_held_out_text(names, count):
+    write({f"books/{k}.txt": "".join(TEXTS[k::count]) for k in range(count)} | {"club.txt": "#" * 600})
+    assert training_tokens(load(*names)).tobytes().count(b"#") == 600
+
+
+def test_a_validation_file_that_is_trained_on_is_not_held_out():
+    write({"a.txt": TEXTS[0], "check/copy.txt": TEXTS[0], "check/new.txt": TEXTS[1]})
+    assert documents(load("a.txt", source="files", validation=["check"]).rows.held_out) == [TEXTS[1]]
 
 
 @pytest.mark.parametrize("is_large", [False, True])

@@ -121,14 +121,14 @@ def test_every_labelled_record_is_accounted_for(read: Read, tmp_path: Path) -> N
         held_out=0.5,
     )
     found = corpus.accounting
-    assert counts(found.kept) == {"training": 6, "held out": 2} and [*found.ignored] == ["id"]
+    assert counts(found.kept) == {"training": 6, "held out": 1} and [*found.ignored] == ["id"]
     reasons = (
         '"Review" is missing or empty',
         '"Sentiment" is missing or empty',
         "its class is not in the training data",
+        "a copy of training data",
     )
-    assert counts(found.dropped) == dict.fromkeys(reasons, 1)
-    assert counts(found.notes) == {"in both the validation and the training data": 1}
+    assert counts(found.dropped) == dict.fromkeys(reasons, 1) and not found.notes
     (example,) = corpus.examples(1)
     assert (example.title, example.texts["label"]) == ("data.jsonl, record 1", [("fine", True)])
 

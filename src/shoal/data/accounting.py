@@ -96,6 +96,19 @@ class Accounting:
     def drop(self, place: Place, reason: str, count: int = 1) -> None:
         _add(self.dropped, reason, place, count)
 
+    def drop_copies(self, copies: Collection[Place], validation_count: int) -> bool:
+        """Drop the validation samples that are also trained on, and return True.
+
+        If all are, the user measures the loss on training data. Then they stay, with a note.
+        """
+        is_mixed = len(copies) < validation_count
+        for place in copies:
+            if is_mixed:
+                self.drop(place, "a copy of training data")
+            else:
+                self.note(place, "in both the validation and the training data")
+        return is_mixed
+
     def note(self, place: Place, description: str) -> None:
         if description in self.notes or len(self.notes) < MOST_NOTES:
             _add(self.notes, description, place)

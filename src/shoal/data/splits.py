@@ -78,6 +78,13 @@ class Splits:
             made.skip(self.name(path), reason)
         return made
 
+    def small_inputs(self, share: float) -> set[str]:
+        """The files of those entries of ``data.files`` that would fit into a held-out `share`, and not be learned."""
+        sizes = {path: path.stat().st_size for path in self.train}
+        room = share * sum(sizes.values())
+        small = [paths for paths in self.inputs.values() if sum(sizes.get(path, 0) for path in paths) <= room]
+        return {str(path) for paths in small for path in paths}
+
     def check_inputs(self, is_read: IsData, kind: str) -> None:
         """Refuse an entry of ``data.files`` that would add nothing, while others have files of the `kind` that is read.
 

@@ -181,11 +181,12 @@ def load_text(
         for part in train:
             accounting.keep(Place(splits.name(part.path)))
         trained = {part.digest for part in train}
+        copies = [part for part in held if splits.validation and part.digest in trained]
+        if copies and accounting.drop_copies([Place(splits.name(part.path)) for part in copies], len(held)):
+            held = [part for part in held if part.digest not in trained]
         for part in held:
             if not part.start:  # otherwise it is the end of a file that is counted already
-                accounting.keep(place := Place(splits.name(part.path)), held_out=True)
-                if part.digest in trained:
-                    accounting.note(place, "in both the validation and the training data")
+                accounting.keep(Place(splits.name(part.path)), held_out=True)
         accounting.rename(splits.alias)
         about = {"accounting": accounting.to_json(), "begin": tokenizer.begin}
         counted = progress.counted(train, "tokenising files", len(train))

@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.data import text, tokens
-from shoal.data.accounting import Accounting
+from shoal.data.accounting import Accounting, Place
 from shoal.data.chat import Template
 from shoal.data.chat.formatted import FormattingOnce
 from shoal.data.chat.round_trip import CheckedSplitter
@@ -104,14 +104,14 @@ def load_records(
                 for sample in rendered:
                     spool.add(sample)
             spool.finish()
-            held = samples.held_out(0.0 if splits.validation else held_out)
-            origins = samples.origins(~held), samples.origins(held)
+            train, held = samples.split(0.0 if splits.validation else held_out)
+            origins = samples.origins(train), samples.origins(held)
             for each in (accounting, *origins):
                 each.rename(splits.alias)
             about = {"vocab": tokenizer.vocab, "begin": tokenizer.begin, **system_prompts.to_json()}
             about |= {"accounting": accounting.to_json(), "origins": [origin.to_json() for origin in origins]}
             writer = tokens.Verbatim(tokenizer.vocab)
-            training = renderer.for_training(spool.chosen(~held))
+            training = renderer.for_training(spool.chosen(train))
             tokens.write(path, [training], [spool.chosen(held)], writer, about, marks=MARKS)
 
     key = (FORMAT, "records", rendering, tokenizer.digest, template.digest, float(held_out), encoding, fields, system)
@@ -174,6 +174,8 @@ class _Samples:
         self._sorted_digests: NDArray[np.uint64] | None = None
         self._counts = array("H")
         """The samples of each of those records, and then of those in the validation files."""
+        self._copies = dict[int, Place]()
+        """The validation records that are also training records, by their position in `_counts`."""
         self._origins = Origins()
 
     def rendered(self, files: Sequence[tuple[RecordFile, forms.Forms | legacy.Forms]]) -> Iterator[list[Sample]]:
@@ -191,13 +193,13 @@ class _Samples:
                     accounting.drop(place, reading.dropped)
                     continue
                 digest = digest_of(sample if isinstance(sample, str) else sample.turns)
-                if not file.validation:
-                    self._digests.append(digest)
-                elif self._is_trained_on(digest):
-                    accounting.note(place, "in both the validation and the training data")
                 for note in dict.fromkeys(notes):
                     accounting.note(place, note)
                 rendered = [each for each in rendered if any(text for text, _ in each.parts)]
+                if not file.validation:
+                    self._digests.append(digest)
+                elif rendered and self._is_trained_on(digest):
+                    self._copies[len(self._counts)] = place
                 self._counts.append(len(rendered))
                 for _ in rendered:
                     self._origins.append(place)
@@ -206,10 +208,14 @@ class _Samples:
                 else:
                     accounting.drop(place, "the chat template renders it as nothing")
 
-    def held_out(self, share: float) -> NDArray[np.bool_]:
-        """A mask of the `rendered` samples that are held out. Those of one record stay together."""
-        validation = np.ones(len(self._counts) - len(self._digests), np.bool_)
-        return np.repeat(np.concatenate([hold_out(self._digests, share), validation]), self._counts)
+    def split(self, share: float) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
+        """Masks of the `rendered` samples that are trained on and held out. Those of one record stay together."""
+        validation = np.array(self._counts[len(self._digests) :], np.bool_)
+        held = np.concatenate([hold_out(self._digests, share), validation])
+        train = ~held
+        if self._accounting.drop_copies(self._copies.values(), validation.sum()):
+            held[[*self._copies]] = False
+        return np.repeat(train, self._counts), np.repeat(held, self._counts)
 
     def origins(self, mask: NDArray[np.bool_]) -> Origins:
         """Those of the `rendered` samples for which `mask` is true."""

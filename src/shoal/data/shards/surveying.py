@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import lru_cache
@@ -14,6 +14,7 @@ from pydantic import Field
 
 from shoal.data import documents, token_arrays, tokens
 from shoal.data.accounting import Accounting
+from shoal.data.compressed import plain_name
 from shoal.data.listing import list_files
 from shoal.data.shards import duplicates, grouping, readers, unpacking
 from shoal.data.shards.parts import LARGE_BYTES, Reading, Shard, Stored, hash_of
@@ -193,6 +194,7 @@ def _splits(
         return splits
     if reading.encoding is not None or not (arrays := token_arrays.arrays_among(splits.train)):
         splits.check_texts(reading.encoding)
+        splits.check_inputs(lambda path: plain_name(path).suffix.lower() not in (".jsonl", ".ndjson"), "plain text")
         return splits
     splits.check_arrays()
     held = token_arrays.arrays_among(splits.validation) or splits.validation
@@ -221,7 +223,7 @@ def _survey(
     if validation:
         held = _bounded(scanner.scan(splits.validation, held_out=True) + _listed(remote[1], reading))
     else:
-        held = _take_held_out(groups, share)
+        held = _take_held_out(groups, share, splits.small_inputs(share))
     groups, distinct = duplicates.separated(groups, held, splits, reading, scanner.accounting)
     if held and not distinct and validation:
         hint = "name text that is not in data.files"
@@ -266,8 +268,12 @@ def _refuse_empty(paths: Sequence[Path], accounting: Accounting) -> NoReturn:
     raise UserError("there is no text", key="data.files", hint="are the files or their texts empty?")
 
 
-def _take_held_out(groups: Sequence[list[Scanned]], share: float) -> list[Scanned]:
-    """Remove the last `share` of each group, and return it. Of a large corpus, only some groups give a little."""
+def _take_held_out(groups: Sequence[list[Scanned]], share: float, spared: Collection[str]) -> list[Scanned]:
+    """Remove the last `share` of each group, and return it. Of a large corpus, only some groups give a little.
+
+    Args:
+        spared: files that give text only if their group has no others.
+    """
     chosen = groups
     most_bytes = math.inf
     total_bytes = sum(each.bytes for group in groups for each in group)
@@ -279,7 +285,7 @@ def _take_held_out(groups: Sequence[list[Scanned]], share: float) -> list[Scanne
     held = list[Scanned]()
     for group in chosen:
         quota = room = min(most_bytes, share * sum(each.bytes for each in group))
-        group.sort(key=lambda each: each.bytes > _DOMINANT * total_bytes)
+        group.sort(key=lambda each: (each.part.file not in spared, each.bytes > _DOMINANT * total_bytes))
         while len(group) > 1 and group[-1].bytes <= room:
             room -= group[-1].bytes
             held.append(group.pop())

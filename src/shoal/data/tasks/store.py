@@ -274,12 +274,12 @@ def split(
     """
     held = [*hold_out(digests[:training], share).tolist(), *[True] * (len(digests) - training)]
     trained = set(digests[:training]) if training < len(digests) else set[int]()
-    for k, place in enumerate(places):
-        accounting.keep(place, held_out=held[k], tokens=lengths[k] if lengths else None)
-        if k >= training and digests[k] in trained:
-            accounting.note(place, "in both the validation and the training data")
-    apart = sorted((k for k, is_held in enumerate(held) if is_held), key=digests.__getitem__)
-    return [k for k, is_held in enumerate(held) if not is_held], apart
+    copies = {k: places[k] for k in range(training, len(digests)) if digests[k] in trained}
+    is_dropping = accounting.drop_copies(copies.values(), len(digests) - training)
+    kept = [k for k in range(len(digests)) if not (is_dropping and k in copies)]
+    for k in kept:
+        accounting.keep(places[k], held_out=held[k], tokens=lengths[k] if lengths else None)
+    return [k for k in kept if not held[k]], sorted((k for k in kept if held[k]), key=digests.__getitem__)
 
 
 class _Spool:
