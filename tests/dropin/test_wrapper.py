@@ -12,6 +12,7 @@ from torch import nn
 from dropin import runners, user_loops
 from dropin import wrapper_loops as loops_of
 from dropin.loops import Loops
+from ports import free_port
 
 pytestmark = pytest.mark.system
 
@@ -199,5 +200,5 @@ def test_a_process_group_or_a_device_mesh_says_who_trains_together(loops: Loops)
 def test_processes_meet_where_their_process_group_did(loops: Loops, tmp_path: Path) -> None:
     """A store with an address, and one that is a file."""
     both = ("rank-0", "rank-1")
-    for method in ("tcp", f"file://{tmp_path / 'store'}"):
+    for method in (f"tcp://127.0.0.1:{free_port()}", f"file://{tmp_path / 'store'}"):
         assert loops.run(2, loops_of.initialised, method) == 2 * [[(both, 3.0), (both, 4.0)]]

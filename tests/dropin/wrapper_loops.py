@@ -407,9 +407,7 @@ def initialised(rank: int, method: str) -> Any:
     """Only ``init_process_group`` was told where the processes meet."""
     from torch import distributed
 
-    if method == "tcp":
-        method = f"tcp://{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
-    for name in ("MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"):
+    for name in ("MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE", "TORCHELASTIC_USE_AGENT_STORE"):
         del os.environ[name]
     distributed.init_process_group("gloo", init_method=method, rank=rank, world_size=2)
     try:
