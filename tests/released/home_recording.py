@@ -104,8 +104,9 @@ def store(name: str, members: Homes) -> None:
     for file in ROOT.glob("*/cache/shoal/*.tokens"):
         if file.stat().st_size > MOST_CACHED_BYTES:
             file.unlink()
-    for file in ROOT.glob("*/runs/**/.gitignore"):  # git would not add the run
-        file.unlink()
+    for file in ROOT.glob("*/**/.gitignore"):
+        if file.read_text() == "*\n":  # git would not add its folder
+            file.unlink()
     shutil.rmtree(HOMES / name, ignore_errors=True)
     shutil.copytree(ROOT, HOMES / name, ignore=shutil.ignore_patterns(*LEFT_OUT))
 
