@@ -22,16 +22,21 @@ from shoal.errors import UserError
 Names = dict[str, dict[str, list[str]]]
 TYPE_VARIABLES = ("shoal.world:T", "shoal.world:T_co")
 """Recorded with their whole module, but never documented."""
+REMOVED = {
+    ("shoal.transport:Meeting.store", "is gone"),  # anyone could reach it; `engine_store` replaces it
+    ("shoal.data.text:find_files", "got an unexpected keyword argument 'ignoring'"),  # ignore rules always apply
+}
+"""What 0.7.0 has removed on purpose."""
 
 
-@pytest.fixture(params=["bc442e9", "4182ea3", "f373017b", "a50665bc", "81679313", "d72f893e"])
+@pytest.fixture(params=["bc442e9", "4182ea3", "f373017b", "a50665bc", "81679313", "d72f893e", "f0f3beeb"])
 def recorded(request: pytest.FixtureRequest) -> Names:
     return json.loads((runs.HERE / "promised" / f"{request.param}.json").read_text())
 
 
 def none_of(lost: Iterable[tuple[str, str]]) -> None:
     """Fail if anything is lost, and say what."""
-    lines = [f"{name}: {why}" for name, why in lost]
+    lines = [f"{name}: {why}" for name, why in lost if (name, why) not in REMOVED]
     assert not lines, "\n".join(["as released, but not here:", *lines])
 
 

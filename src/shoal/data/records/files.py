@@ -50,7 +50,7 @@ class RecordFile:
     first: Sequence[formats.Record]
     document: Document
     reader: formats.Reader
-    count_losses: Callable[[], None]
+    count_losses: Callable[[], None] = lambda: None
     rules: Rules = DEFAULT_RULES
 
     def __iter__(self) -> Iterator[tuple[Place, formats.Record]]:
