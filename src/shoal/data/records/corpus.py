@@ -213,7 +213,7 @@ class _Samples:
         validation = np.array(self._counts[len(self._digests) :], np.bool_)
         held = np.concatenate([hold_out(self._digests, share), validation])
         train = ~held
-        if self._accounting.drop_copies(self._copies.values(), validation.sum()):
+        if self._accounting.drop_copies(self._copies.values(), int(validation.sum())):
             held[[*self._copies]] = False
         return np.repeat(train, self._counts), np.repeat(held, self._counts)
 
