@@ -28,6 +28,9 @@ class Stream:
         if event.recorded_at is None:
             raise RuntimeError("a stream waits for an event that was never recorded")
 
+    def is_capturing(self):
+        return False
+
     def synchronize(self):
         pass
 
