@@ -172,6 +172,18 @@ def test_a_first_record_without_text_is_dropped_like_any_other() -> None:
     assert len(sharded(save("b.jsonl", [{"header": 1}, *numbered(200)]))[0]) == 200
 
 
+@pytest.mark.parametrize("name", ["a.jsonl", "a.csv", "a.parquet"])
+def test_a_shard_has_the_history_and_the_reasoning_of_a_record(name: str) -> None:
+    row = {"answer": "Two.", "reasoning": "Count them.", "question": "And now?", "history": [["How many?", "One."]]}
+    assert sharded(save(name, [row]))[0] == ["How many?\n\nOne.\n\nAnd now?\n\nCount them.\n\nTwo."]
+
+
+def test_a_shard_has_the_tool_calls_of_a_conversation() -> None:
+    call = {"name": "count", "arguments": {"what": "fish"}}
+    messages = [{"role": "user", "content": "How many?"}, {"role": "assistant", "tool_calls": [call]}]
+    assert sharded(save("a.jsonl", [{"messages": messages}]))[0] == [f"How many?\n\n{json.dumps(call)}"]
+
+
 def test_a_row_with_only_a_prompt_is_dropped_by_both() -> None:
     Path("a.csv").write_text("```csv\nquestion,answer\n1 + 1,2\n```\n")
     assert sharded("a.csv")[0] == ["1 + 1\n\n2"] and len(whole("a.csv")[0]) == 1

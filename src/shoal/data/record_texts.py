@@ -16,12 +16,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.data.accounting import is_empty
-from shoal.data.content import MARKS, plain
+from shoal.data.content import MARKS, REASONING, plain
 from shoal.data.decoding import UndecodableError
 from shoal.data.formats.values import size_of
 from shoal.data.records.forms import Forms, check_given, fitting, known_forms, marked, unclear, without_rejected
 from shoal.data.records.names import ANSWERS, CHOSEN, CONTEXTS, CONVERSATIONS, PROMPTS, SYSTEMS, TEXTS
-from shoal.data.turns import is_messages, learned_content, parsed, read_turns, unpacked
+from shoal.data.turns import Turn, is_messages, learned_content, parsed, read_turns, unpacked
 from shoal.errors import UserError
 
 Records = Sequence[Mapping[str, Any]]
@@ -37,6 +37,8 @@ SHORTEST_PROSE = 40
 MAIN_SHARE = 0.7
 """A field with an unknown name is the text if it has so many characters on average, and this share of all of them."""
 _KNOWN = (*TEXTS, *CONVERSATIONS, *PROMPTS, *ANSWERS)
+_HISTORY = "history"
+_BESIDE = (*SYSTEMS, _HISTORY, *CONTEXTS, *REASONING)
 _SEPARATOR = "\n\n"
 
 
@@ -107,10 +109,13 @@ def _known_fields(records: Records, there: Sequence[str], name: str) -> list[str
 
 
 def _with_context(form: Sequence[str], there: Collection[str]) -> list[str]:
-    """A prompt and its answer, with the system prompt before them and the context between them."""
-    systems = [key for key in there if plain(key) in SYSTEMS]
-    contexts = [key for key in there if plain(key) in CONTEXTS and key not in form]
-    return [*systems, *form[:-1], *contexts, form[-1]]
+    """A prompt and its answer, with the system prompt and the history before them, and the context and the reasoning
+    between them."""
+
+    def named(names: Collection[str]) -> list[str]:
+        return [key for key in there if plain(key) in names and key not in form]
+
+    return [*named(SYSTEMS), *named([_HISTORY]), *form[:-1], *named(CONTEXTS), *named(REASONING), form[-1]]
 
 
 def _main_field(records: Records, there: Sequence[str]) -> list[str]:
@@ -128,7 +133,7 @@ def have_known_names(records: Records) -> bool:
 def is_needed(column: str, fields: Sequence[str], *, exact: bool) -> bool:
     """Whether `document_of` may look at a column."""
     name = plain(column)
-    is_known = not exact and name in (*_KNOWN, *SYSTEMS, *CONTEXTS, CHOSEN)
+    is_known = not exact and name in (*_KNOWN, *_BESIDE, CHOSEN)
     return is_known or column in fields or name in (*MARKS, MASK, LABELS, *LOSS_MASKS)
 
 
@@ -224,8 +229,15 @@ def _texts(value: Any, field: str) -> list[str]:
         return []
     if is_messages(messages := unpacked(value)):
         turns = [turn for turn in read_turns(messages, text_only=True) if turn.get("learned", True)]
-        return [text for turn in turns for text in (turn.get("reasoning_content", ""), learned_content(turn))]
+        return [text for turn in turns for text in _texts_of_turn(turn)]
+    if plain(field) == _HISTORY and isinstance(pairs := _cell(value), list):
+        value = [text for pair in pairs for text in (pair if isinstance(pair, list | tuple) else [pair])]
     items = value if isinstance(value, list) else [value]
     if not all(isinstance(item, str | int | float) for item in items):
         raise ValueError(f"has neither a text nor messages in {json.dumps(field, ensure_ascii=False)}")
     return [str(item) for item in items]
+
+
+def _texts_of_turn(turn: Turn) -> list[str]:
+    calls = [json.dumps(call["function"], ensure_ascii=False, default=str) for call in turn.get("tool_calls", ())]
+    return [turn.get("reasoning_content", ""), learned_content(turn), *calls]
