@@ -117,6 +117,17 @@ def test_a_run_is_refused_if_its_data_cannot_be_told_from_ignored_files_but_not_
     assert inputs.reads_copy(job)
 
 
+def test_a_run_with_ignored_files_is_refused_while_another_of_its_inputs_is_missing() -> None:
+    write_texts(Path("data"), 3, 2000)
+    Path("data/secret.txt").write_text("not for members\n")
+    Path("more.txt").write_text(text_of("prose", 2000, 1))
+    job = begun("files", {"data.files": ["more.txt", "data"]})
+    Path("data/.gitignore").write_text("secret.txt\n")
+    Path("more.txt").unlink()
+    with pytest.raises(UserError, match=r"more\.txt.*restore it and resume"):
+        rereading.update(job, FOLDER)
+
+
 def test_an_adapted_index_follows_its_files_and_excludes_members_with_the_earlier_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

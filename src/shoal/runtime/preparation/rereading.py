@@ -20,6 +20,7 @@ from shoal.core.inputs import Record
 from shoal.core.state.checkpoint import committed
 from shoal.data import token_filter, tokens
 from shoal.data.accounting import escaped
+from shoal.data.listing import list_files
 from shoal.data.shards import Index, ShardedCorpus, revising
 from shoal.data.shards.corpus import KEPT_INDEX, load_index
 from shoal.data.shards.surveying import readable
@@ -96,16 +97,25 @@ def refuse_earlier_data(folder: RunFolder, digest: str) -> None:
 
 
 def _refuse_left_out_data(job: Job) -> None:
-    """Raise a `UserError` if the job's files cannot be listed although they are there."""
+    """Raise a `UserError` if the run's copy may hold files that are now left out, but cannot be compared with its
+    inputs, because one of them has gone or gives no files."""
     try:
         inputs.listings_of(job)
     except UserError as error:
-        (pattern,) = absolute([str(error.value)], job.base)
-        if any(
-            os.path.isfile(path) for each in (pattern, f"{pattern}/**") for path in glob.iglob(each, recursive=True)
-        ):
+        patterns = [*job.data.files, *(job.data.validation or ())]
+        present = [pattern for pattern in patterns if _has_files(pattern, job.base)]
+        if error.value in present:
             hint = "its members would get those files: let no rule exclude the data that you mean, and resume"
-            raise UserError(error.problem, key="data.files", value=error.value, hint=hint) from error
+        elif present and list_files(present, job.base).omitted:
+            hint = "restore it and resume, so that Shoal can remove the files that members must not get"
+        else:
+            return
+        raise UserError(error.problem, key="data.files", value=error.value, hint=hint) from error
+
+
+def _has_files(pattern: str, base: Path) -> bool:
+    (pattern,) = absolute([pattern], base)
+    return any(os.path.isfile(path) for each in (pattern, f"{pattern}/**") for path in glob.iglob(each, recursive=True))
 
 
 def _files(job: Job, session_ns: int, *, is_same: bool) -> _Files:
