@@ -69,7 +69,10 @@ def build() -> int:
     """Returns Zensical's exit status."""
     for folder in (STAGING, SITE):
         shutil.rmtree(folder, ignore_errors=True)
-    for path in (ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").rglob("*")):
+    for path in (
+        *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")),
+        *(ROOT / "docs").rglob("*"),
+    ):
         if path.suffix == ".md":
             stage_page(path)
         elif path.suffix in (".css", *PICTURES):
