@@ -22,6 +22,7 @@ from hypothesis import settings
 
 from shoal.compress import _fused
 from shoal.runtime.worlds.process_addresses import ask_again_soon
+from shoal.utils.hub import LONGEST_TIMEOUT_S
 
 ask_again_soon()
 logging.getLogger().addHandler(logging.NullHandler())  # libraries do not log into a command's captured errors
@@ -30,6 +31,8 @@ os.environ["SHOAL_CPU_BFLOAT16"] = "0"  # pretrained models get the same default
 os.environ["SHOAL_KEEP_AWAKE"] = "0"  # tests leave the power management of this machine alone
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # in new processes; a spinning thread takes another test's core
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # as the command does, before forked ones import torch
+if int(os.environ.get("HF_HUB_ETAG_TIMEOUT") or 0) > LONGEST_TIMEOUT_S:  # the oracles download without Shoal
+    os.environ["HF_HUB_ETAG_TIMEOUT"] = str(LONGEST_TIMEOUT_S)
 for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
     if signal.getsignal(number) is signal.SIG_IGN:
         signal.signal(number, usual)

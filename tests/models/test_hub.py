@@ -123,6 +123,12 @@ def test_a_local_folder_wins(server: Server, tmp_path: Path) -> None:
     assert server.requests == 0
 
 
+def test_a_timeout_of_decades_does_not_fail_a_download(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hub.library().constants, "HF_HUB_ETAG_TIMEOUT", 1_500_000_000)
+    hub.library.cache_clear()
+    assert (hub.snapshot("owner/model", None, "tokenizer", key="key") / "tokenizer.json").is_file()
+
+
 def test_a_tokenizer_by_name(server: Server, tmp_path: Path) -> None:
     (tmp_path / "job.toml").write_text('data = { source = "files", files = ["t"], tokenizer = "owner/model" }')
     (tmp_path / "t").write_text("fish " * 2000)

@@ -63,6 +63,8 @@ STALL_S = 120.0
 RATE_LIMIT_S = 330.0
 """The longest wait for the end of a rate limit, which the Hub counts in windows of five minutes."""
 RETRY_S = 15.0
+LONGEST_TIMEOUT_S = 86_400
+"""Mirrors advise an ``HF_HUB_ETAG_TIMEOUT`` of decades, but the HTTP client fails with more than 24 days."""
 TOKEN_HINT = "run `hf auth login` or set HF_TOKEN"
 REPORT_S = 0.25
 """Between two looks at the progress of a request."""
@@ -518,5 +520,7 @@ def library() -> Any:
         import huggingface_hub.utils
     except ImportError as error:
         raise UserError("names on the Hub need huggingface_hub", hint=install_command("hf")) from error
-    huggingface_hub.constants.HF_HUB_DISABLE_SYMLINKS_WARNING = True  # a paragraph on every Windows; copies work too
+    constants = huggingface_hub.constants
+    constants.HF_HUB_DISABLE_SYMLINKS_WARNING = True  # a paragraph on every Windows; copies work too
+    constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, LONGEST_TIMEOUT_S)
     return huggingface_hub
