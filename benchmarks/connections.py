@@ -1,11 +1,12 @@
-"""The cost of authenticated peer connections compared with plain TCP, and their throughput behind NAT.
+"""The cost of encrypted connections compared with plain TCP, and the throughput of QUIC behind NAT.
 
     python benchmarks/connections.py            # on loopback, interleaved: about two minutes
     python benchmarks/connections.py homes      # in a lab of 100 Mbit/s and 20 ms: as root, about a minute
 
-On loopback both are CPU-bound, so the ratios are the worst case.
+On loopback all are CPU-bound, so the ratios are the worst case.
 
-Results on an EPYC: encryption costs both ends together 7.8 CPU seconds per GB, which is 12 times as much as TCP.
+Results on an EPYC: TLS, which `shoal train` uses, costs each end 1.1 CPU seconds per GB. That is 5.4 times as much as
+plain TCP, and a seventh of a core at 1 Gbit/s. QUIC, which elastic runs use, costs each end 3.6, or 18 times as much.
 Ordinary NATs connect directly, and a symmetric one through a third member.
 """
 
