@@ -92,6 +92,7 @@ def install() -> None:
     for module, names in MISSING.items():
         for name in names.split():
             vars(module).pop(name, None)
+    os.process_cpu_count = os.cpu_count  # as where there is no sched_getaffinity
     selectors.DefaultSelector = selectors.PollSelector
     ctypes.CDLL = _Library
     os.confstr = _confstr
