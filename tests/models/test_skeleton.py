@@ -86,9 +86,15 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[weight_files.Stored]:
 
 
 @pytest.mark.system
+def test_weights_in_torchs_oldest_format_are_refused_with_a_remedy(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=r"pytorch_model\.bin is .* before 1\.6.*save the weights as safetensors"):
+        hugging_face.pretrained(saved(tmp_path, "tied", "old bin"))
+
+
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("name", "form"),
-    [*((name, "safetensors") for name in MODELS), ("merged experts", "shards"), ("tied", "bin"), ("tied", "old bin")],
+    [*((name, "safetensors") for name in MODELS), ("merged experts", "shards"), ("tied", "bin")],
 )
 def test_a_skeleton_becomes_the_model_that_transformers_loads(
     tmp_path: Path, name: str, form: str, reads: list[Any]

@@ -197,7 +197,7 @@ def index(file: Path) -> Any:
 
     Raises:
         OSError: it cannot be opened.
-        ValueError, RuntimeError, EOFError: it is damaged.
+        ValueError, RuntimeError, EOFError: it is damaged, or not a zip file.
         pickle.UnpicklingError: it holds objects other than tensors.
         UserError: this torch cannot read it safely.
     """
@@ -206,8 +206,11 @@ def index(file: Path) -> Any:
     if torch.__version__ < SAFE_UNPICKLER:
         problem = f"torch {torch.__version__} cannot read such a file safely"
         raise UserError(problem, file=str(file), hint=f"use safetensors, or torch {SAFE_UNPICKLER} or newer")
-    if not zipfile.is_zipfile(file):
-        return torch.load(file, map_location="cpu", weights_only=True)
+    with file.open("rb") as opened:  # given a path, the library would hide why it cannot be opened
+        is_archive = zipfile.is_zipfile(opened)
+    if not is_archive:
+        problem = f"{file.name} is damaged, or in the format of torch before 1.6, which cannot be read safely"
+        raise ValueError(f"{problem}; save the weights as safetensors")
 
     def located(value: Any) -> Any:
         if isinstance(value, dict):
