@@ -2,10 +2,11 @@
 
     python benchmarks/transfer_cpu.py            # half a minute; needs what a lab needs
 
-Two processes sum 12 MB over TCP in the lab, in a few buckets and in many. The lab's switch is not counted.
+Two processes sum 12 MB in the lab, in a few buckets and in many. The lab's switch is not counted.
 
-Result, measured once on two busy cores at 500 Mbit/s: 1.1 ns per byte in 3 buckets, and 1.8 ns in 30. That is 1 ns per
-byte and 0.3 ms per message, which `plan.fuse = "auto"` charges to CPU workers. The simulator omits both.
+Result, measured once at 500 Mbit/s: with TLS, 2.0 ns per byte in 3 buckets and 2.4 ns in 30; over plain TCP, 0.9 and
+1.4. `plan.fuse = "auto"` charges CPU workers the plain cost: 1 ns per byte and 0.3 ms per message. The simulator omits
+both.
 """
 
 from __future__ import annotations

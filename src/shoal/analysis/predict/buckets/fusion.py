@@ -36,7 +36,7 @@ from shoal.planners import planning
 from shoal.planners._fusion import fused
 
 TRANSFER_BYTE_S = 1e-9
-"""One core's time for a byte that an all-reduce sends or receives over TCP (``benchmarks/transfer_cpu.py``)."""
+"""One core's time for a byte that an all-reduce sends or receives over plain TCP (``benchmarks/transfer_cpu.py``)."""
 
 
 def with_transfer_time(work: Workload, byte_s: float) -> Workload:
