@@ -21,7 +21,7 @@ from shoal.core.graph import fake_tensors
 from shoal.core.graph.layers import module_layers
 from shoal.core.tasks import load_task
 from shoal.data.packing import Packed, fill_of
-from shoal.data.tokenizer import file_of, has_tokenizer, load_tokenizer
+from shoal.data.tokenizer import has_tokenizer, load_tokenizer
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.model import PRETRAINED
@@ -266,15 +266,13 @@ def _check_tokens(job: Job, corpus: data.Corpus) -> None:
     named = job.data.tokenizer
     if corpus.vocab is None or named == job.model.pretrained:
         return
-    if job.data.rendering == 1 and not file_of(folder).is_file():  # such a run was accepted, and may be resumed
-        return
     if not has_tokenizer(folder):
         size = published.configuration(job).get("vocab_size")
         if named == "bytes" and job.data.source in published.TEXT_SOURCES and isinstance(size, int) and size > 4096:
             problem = f"bytes mean nothing to a model that was trained with {size} tokens"
             raise UserError(problem, key="data.tokenizer", value=named, hint="name the model's own tokenizer")
         return
-    own = load_tokenizer(str(folder), job.base, job.data.rendering)
+    own = load_tokenizer(str(folder), job.base)
     used = job.base / published.tokenizer(job)
     if own.vocab != corpus.vocab and "vocab_size" not in job.model.args and not added_tokens.extends(used, folder):
         problem = f"the data's vocabulary has {corpus.vocab} tokens, but the pretrained model's has {own.vocab}"

@@ -213,10 +213,10 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
         """The parsed file, with the position of each key."""
         return self._source or Source(raw=self.model_dump(context=FILE))
 
-    def error(self, key: str, problem: str, *, hint: str = "", shown: bool = True, mend: str = "") -> UserError:
-        """An error about `key` (``"run.steps"``) with its file, line and value. `mend` is an alias of `hint`."""
+    def error(self, key: str, problem: str, *, hint: str = "", shown: bool = True) -> UserError:
+        """An error about `key` (``"run.steps"``) with its file, line and value."""
         at = self.place(tuple(key.split("."))) if key.startswith("mixing.") else key
-        return self.source.error(at, problem, hint=hint or mend, shown=shown)
+        return self.source.error(at, problem, hint=hint, shown=shown)
 
     def place(self, path: KeyPath) -> KeyPath:
         """The file path of the key `path`. For a job of `by_mixing`, mixing keys are in their group's table."""

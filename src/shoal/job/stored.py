@@ -8,20 +8,16 @@ default, or when a new key's default changes what older versions did. The option
 from __future__ import annotations
 
 import copy
-import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from shoal.errors import Notice, UserError
-from shoal.job.changed_options import EARLIER, stated_options, with_options
-from shoal.job.changed_recipes import released_values
+from shoal.errors import UserError
+from shoal.job import migrations
 from shoal.job.job import Job, from_source
-from shoal.job.model import NEXT_TOKEN
-from shoal.job.tables import AUTO, Batch, Planning
-from shoal.utils import toml
+from shoal.job.tables import AUTO, Planning
 from shoal.utils.files import Source
 
 KEPT: Mapping[str, Any] = {
@@ -67,29 +63,7 @@ BATCH_RECIPES = ({"micro": 1, "drop_after": "auto"}, {"micro": 1, "adapt_every":
 
 def load_stored(path: str | Path, overrides: Sequence[str] = ()) -> Job:
     """Load a run's job with the defaults of the version that wrote it. Arguments and errors as for `load`."""
-    source = Source.read(path, overrides=overrides)
-    return from_source(replace(source, raw=with_implied(source.raw)))
-
-
-def with_implied(tables: Mapping[str, Any]) -> dict[str, Any]:
-    """The tables of a stored job, plus the implied values of keys that were added since."""
-    source = Source(raw=tables)
-    implied = {key: value for key, value in KEPT.items() if value is not None}
-    if source.value(("data", "source")) == "files" and source.value(("data", "pack")) is None:
-        implied["data.encoding"] = "bytes"  # versions without data.pack did not decode text
-    if source.value(("model", "loss")) in (None, NEXT_TOKEN):
-        implied["model.task"] = "causal-lm"
-    if source.value(("grpo", "rewards")) is None:
-        del implied["grpo.csv_numbers"]
-    if not source.value(("compress", "compact")):
-        del implied["compress.compact_gradients"]
-    for key, value in implied.items():
-        path = tuple(key.split("."))
-        if isinstance(source.value(path[:-1]), dict) and source.value(path) is None:
-            source = _with(source, {path: value})
-    if "mixing" in tables:
-        source = _with(source, {("mixing",): with_options(tables["mixing"], EARLIER)})
-    return dict(source.raw)
+    return from_source(migrations.stored_source(path).overridden(overrides))
 
 
 def resumed(job: Job, stored: Job, *, open: bool = False) -> Job:
@@ -97,8 +71,7 @@ def resumed(job: Job, stored: Job, *, open: bool = False) -> Job:
 
     A strategy's name is taken together with its options. A value that conflicts with `job` is skipped.
     """
-    for keep in (_with_stored_options, _with_released_recipe, _with_choices, _with_replaced_batch):
-        job = keep(job, stored)
+    job = _with_choices(job, stored)
     for key in (*KEPT, *(KEPT_OPEN if open else ()), *(KEPT_PRIVATE if job.data.private else ())):
         path, unset = tuple(key.split(".")), (None, AUTO) if key in KEPT_OPEN else (None,)
         if job.source.value(path) not in unset or stored.source.value(path) is None:
@@ -109,30 +82,6 @@ def resumed(job: Job, stored: Job, *, open: bool = False) -> Job:
         origins = {**job.source.flags, **dict.fromkeys(values, stored.source.file)}  # for error messages
         with suppress(UserError):
             job = from_source(replace(_with(job.source, values), flags=origins))
-    return job
-
-
-def _with_stored_options(job: Job, stored: Job) -> Job:
-    """`job` with the `stored` values of the algorithms' options whose default has changed."""
-    given = job.source.value(("mixing",))
-    mixing = with_options(given, stated_options(stored.source.value(("mixing",))))
-    return job if mixing == given else from_source(_with(job.source, {("mixing",): mixing}))
-
-
-def _with_released_recipe(job: Job, stored: Job) -> Job:
-    """`job` with the values that its recipe had when the `stored` job began."""
-    began = stored.model_dump()
-    for (table, key), value in released_values(job.source).items():
-        keys = {**job.source.value((table,)), key: value}
-        if value is None:
-            del keys[key]
-        released = from_source(_with(job.source, {(table,): keys}))
-        settings = released.model_dump()[table]
-        if all(settings.get(name) == began[table].get(name) for name in ("name", key)):
-            earlier = "without it" if value is None else f"with {toml.inline(value)}"
-            origin = "job" if (table, key) in job.source.flags else "recipe"
-            warnings.warn(f"the {origin}'s {table}.{key} is not used: the run began {earlier}", Notice, stacklevel=2)
-            job = released
     return job
 
 
@@ -162,24 +111,6 @@ def _with_choices(job: Job, stored: Job) -> Job:
         values.pop(("mixing", "bucket"), None)
     origins = {**job.source.flags, **dict.fromkeys(values, stored.source.file)}
     return from_source(replace(_with(job.source, values), flags=origins)) if values else job
-
-
-def _with_replaced_batch(job: Job, stored: Job) -> Job:
-    """`job` with the `stored` batch size, if its recipe has discarded the job file's size since the run began."""
-    path = ("batch", "size")
-    if job.batch.size == stored.batch.size or stored.batch.size != Batch().size or path in job.source.flags:
-        return job
-    flags = set(job.source.flags.values())
-    for recipe in BATCH_RECIPES:
-        applied = all(f"--set batch.{key}={toml.inline(value)}" in flags for key, value in recipe.items())
-        if applied and job.batch.model_copy(update={"size": stored.batch.size}) == stored.batch:
-            notice = (
-                f"batch.size = {job.batch.size} is not used: the run began with {stored.batch.size}, and keeps that"
-            )
-            warnings.warn(notice, Notice, stacklevel=2)
-            origins = {**job.source.flags, path: stored.source.file}
-            return from_source(replace(_with(job.source, {path: stored.batch.size}), flags=origins))
-    return job
 
 
 def _with(source: Source, values: Mapping[tuple[str, ...], Any]) -> Source:

@@ -15,7 +15,6 @@ from shoal.cluster import Cluster
 from shoal.core.network import underlay_of
 from shoal.core.plan import BlockSpec, Plan, Route, Sync
 from shoal.job import AUTO, Job
-from shoal.job.changed_options import CHANGED_OPTIONS
 from shoal.job.model import CLIP, CLIP_LOSS
 from shoal.mixing import Setting, Traits, unfit
 from shoal.optim._accum import AccumOptions
@@ -268,7 +267,6 @@ def sync_of(job: Job, cluster: Cluster, blocks: Sequence[BlockSpec]) -> Sync:
     check_optimizer(job)
     options = job.options.get("mixing")
     given = {} if options is None else options.model_dump(mode="json", exclude_defaults=True)
-    given |= {key: getattr(options, key) for key in CHANGED_OPTIONS.get(job.mixing.name, ())}
     if getattr(options, "unit", None) == AUTO and len(cluster.peers) > 1:
         per_byte_s = network_of(cluster, cluster.peers).workers.all_reduce_s(1.0)
         given |= {"unit": math.ceil(2 * (len(cluster.peers) - 1) * HANDLING_S / per_byte_s)} if per_byte_s else {}

@@ -9,6 +9,7 @@ Overrides (``--set run.steps=20``) are applied before validation; their errors n
 
 from __future__ import annotations
 
+import copy
 import difflib
 import os
 import re
@@ -17,7 +18,7 @@ import shutil
 import tomllib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -108,8 +109,17 @@ class Source:
             raise _syntax_error(str(error), text, file) from None
         if not raw:
             raise UserError("the file is empty", file=file, hint="`shoal init` writes an example with every key")
+        return cls(file=file, raw=raw, lines=positions(text)).overridden(overrides)
+
+    def overridden(self, overrides: Sequence[str]) -> Source:
+        """A copy with `overrides`, as given to ``--set``.
+
+        Raises:
+            UserError: an override is not ``key=value``.
+        """
+        raw = copy.deepcopy(dict(self.raw))
         flags = {_override(raw, text): f"--set {text}" for text in overrides}
-        return cls(file=file, raw=raw, lines=positions(text), flags=flags)
+        return replace(self, raw=raw, flags={**self.flags, **flags})
 
     def validate[M: BaseModel](self, model: type[M]) -> M:
         """The content as a `model`.

@@ -56,7 +56,7 @@ def divide(model: nn.Module, rule: Rule = "by-place") -> Division:
     return Division(hidden=hidden, embeddings=embeddings, head=head, tied=head & _names(model, tables))
 
 
-def describe(model: nn.Module, rule: Rule) -> str:
+def describe(model: nn.Module, rule: Rule = "by-place") -> str:
     """One line that says which of the trainable parameters Muon trains."""
     division = divide(model, rule)
     sizes = {name: p.numel() for name, p in model.named_parameters() if p.requires_grad}

@@ -6,7 +6,6 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Discriminator, Field, Tag, field_validator, model_validator
 
-from shoal.job.changed_options import CURRENT, with_options
 from shoal.job.tables.base import AUTO, StrategyTable
 from shoal.utils.units import ByteCount, WrongValueError
 
@@ -100,11 +99,6 @@ class Mix(_Mixing):
         examples=["exact gradients (all-reduce): there is one worker"],
         description="Written into a run's job: what the policy chose, and why. With it, the choice is not made again.",
     )
-
-    @model_validator(mode="before")
-    @classmethod
-    def _states_changed_options(cls, given: Any) -> Any:
-        return with_options(given, CURRENT) if isinstance(given, dict) else given
 
     @model_validator(mode="after")
     def _policy_chooses(self) -> Mix:

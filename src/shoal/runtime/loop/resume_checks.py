@@ -9,9 +9,8 @@ from typing import Any
 from shoal.core.state import best, checkpoint
 from shoal.core.tasks import load_task, with_task
 from shoal.errors import UserError
-from shoal.job import Job
+from shoal.job import Job, migrations
 from shoal.job.paths import without_local_keys
-from shoal.job.stored import with_implied
 from shoal.mixing import traits_of
 from shoal.runtime.loop.early_stopping import stops_early
 
@@ -54,7 +53,10 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
     Returns:
         Whether synchronisation is unchanged. Options of two different algorithms are not compared.
     """
-    saved = {**with_implied(saved), "run": saved.get("run", {})}  # the state depends on no other key of that table
+    saved = {
+        **migrations.job_tables(saved),
+        "run": saved.get("run", {}),
+    }  # the state depends on no other key of that table
     saved = without_local_keys(saved)  # older checkpoints have the paths of the machine that wrote them
     before = saved.get("mixing", {})
     after = now.get("mixing", {})
@@ -70,8 +72,6 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
         "mixing": {*before, *after} - {"group"} if before.get("name") != name else {"topology", "between"},
         "optimizer": RETUNED.get((before.get("name"), name), set()),
     }
-    if now.get("optimizer", {}).get("name") != "muon":
-        free["optimizer"] = {*free["optimizer"], "matrices"}
     defaults = trained_by(Job())  # an older checkpoint does not know every key
     for table in sorted({*saved, *now}):
         before = {**defaults.get(table, {}), **saved.get(table, {})}

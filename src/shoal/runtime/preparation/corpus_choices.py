@@ -22,7 +22,6 @@ from shoal.data.records.names import ANSWERS
 from shoal.data.shards.hub import used_files
 from shoal.data.splits import FEW_TEXTS, Splits, are_records, find_files, find_splits, represents, split_of
 from shoal.data.tasks.fields import LABELS
-from shoal.data.tokenizer import RENDERING
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.model import NEXT_TOKEN
@@ -45,7 +44,7 @@ class Sample(NamedTuple):
 def takes_shards(job: Job) -> bool:
     """Whether a fine-tuning job can train on a sharded corpus, if its data is one."""
     is_causal = job.model.task in ("auto", "causal-lm") and saved_task(published.configuration(job)) == "causal-lm"
-    is_plain = job.model.loss == NEXT_TOKEN and not job.grpo.rewards and job.data.rendering == RENDERING
+    is_plain = job.model.loss == NEXT_TOKEN and not job.grpo.rewards
     return is_causal and is_plain and not job.data.private
 
 

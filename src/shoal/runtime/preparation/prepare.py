@@ -276,7 +276,7 @@ def _check_all_used(plan: Plan, slots: Sequence[Slot] | None) -> None:
 def _note_matrices(job: Job) -> None:
     """Say what an optimizer that works on whole matrices trains."""
     if getattr(registry.load("optim", job.optimizer.name), "matrices", False):
-        text = loading.inspect_job(job, lambda loaded: matrices.describe(loaded.model, job.optimizer.matrices))
+        text = loading.inspect_job(job, lambda loaded: matrices.describe(loaded.model))
         warnings.warn(text, Notice, stacklevel=3)
 
 

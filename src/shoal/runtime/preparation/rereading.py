@@ -150,7 +150,7 @@ def _relocated(job: Job, folder: RunFolder, record: Record) -> Record:
 
 def _revise_index(job: Job, folder: RunFolder, files: _Files, *, is_hosted: bool) -> list[str]:
     """Returns a phrase for each change."""
-    tokenizer = load_tokenizer(published.tokenizer(job), job.base, job.data.rendering)
+    tokenizer = load_tokenizer(published.tokenizer(job), job.base)
     corpus = load_index(folder.inputs / KEPT_INDEX, tokenizer=tokenizer, sequence=job.data.sequence)
     listed = {*map(os.path.realpath, files.listed)}
     present = filter(os.path.isfile, revising.local_files(corpus.index))

@@ -11,7 +11,6 @@ from shoal.core.tasks import load_task, task_of
 from shoal.data.chat.reply_format import THINKING
 from shoal.data.packing import DYNAMIC
 from shoal.data.tasks.prompts import answer_lengths
-from shoal.data.tokenizer import RENDERING
 from shoal.data.turns import USER, Turn
 from shoal.job import Job
 from shoal.job.paths import value_of
@@ -47,7 +46,6 @@ def choose_reading(draft: Draft, invocation: Invocation, resumed: Job | None) ->
     else:
         values = {key: value_of(resumed, key) for key in _KEPT_ON_RESUME}
         values["data.held_out"] = 0 if resumed.data.held_out == 0 else None
-        values["data.rendering"] = None if resumed.data.rendering == RENDERING else resumed.data.rendering
         choices = {key: (value, "as in the run that is resumed") for key, value in values.items() if value is not None}
     for key, (value, reason) in choices.items():
         draft.default(key, value, reason)
