@@ -5,7 +5,7 @@ check it out and put it in front::
 
     git worktree add ../released bc442e9
     PYTHONPATH=../released/src python tests/released/record.py digests    # or plans, stored, script
-    PYTHONPATH=../released/src python tests/released/record.py names bc442e9    # or project bc442e9, homes f373017b
+    PYTHONPATH=../released/src python tests/released/record.py project bc442e9    # or homes f373017b
 
 Add a new release to `RELEASED_PROTOCOLS` in ``wire/pin.py``, and its runs to ``homes.py``. What a stopped run holds
 depends on timing: if ``test_homes.py`` finds that it is not what the run stands for, record it again. Add it
@@ -35,7 +35,7 @@ HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent))
 
 import shoal  # noqa: E402
-from released import names, runs, stored  # noqa: E402
+from released import runs, stored  # noqa: E402
 from released.cases import PLANNED, cases  # noqa: E402
 
 
@@ -56,15 +56,9 @@ def plans(only: Sequence[str]) -> None:
     write(file, {"plans": found})
 
 
-def everything_named(words: Sequence[str]) -> None:
-    """``promised/RELEASE.json``: what could be written at a release."""
-    (release,) = words
-    write(HERE / "promised" / f"{release}.json", names.everything())
-
-
 def project(words: Sequence[str]) -> None:
     """``project/stored/``: a release's runs, or those named after it; ``project/went_on.json``: what came of them."""
-    from released import projects  # it needs a newer release than `names` does
+    from released import projects  # it needs a newer release than `digests` does
 
     release, *only = words
     file = projects.PROJECT / "went_on.json"
@@ -166,7 +160,6 @@ if __name__ == "__main__":
     kinds = {
         "digests": digests,
         "plans": plans,
-        "names": everything_named,
         "stored": stored_runs,
         "project": project,
         "homes": stored_homes,

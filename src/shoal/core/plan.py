@@ -15,6 +15,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from shoal.core.routes import Edge, Page, Route, Segment, Work
+from shoal.job import migrations
 from shoal.utils.deserialize import rebuilt
 from shoal.utils.trace import Span
 
@@ -458,7 +459,7 @@ class Plan:
     @classmethod
     def from_json(cls, text: str) -> Plan:
         """The inverse of `to_json`."""
-        return rebuilt(cls, json.loads(text))
+        return rebuilt(cls, migrations.plan_fields(json.loads(text)))
 
 
 def split(size: int, peers: Sequence[str]) -> dict[str, int]:

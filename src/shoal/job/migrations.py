@@ -11,6 +11,14 @@ from typing import Any
 from shoal.job.model import NEXT_TOKEN
 from shoal.utils.files import Source
 
+REMOVED_KEYS = (
+    ("data", "rendering"),
+    ("grpo", "csv_numbers"),
+    ("optimizer", "outer_step"),
+    ("optimizer", "matrices"),
+    ("compress", "compact_gradients"),
+)
+
 
 def stored_source(path: str | Path) -> Source:
     """The job file of a run, in today's keys.
@@ -32,4 +40,28 @@ def job_tables(stored: Mapping[str, Any]) -> dict[str, Any]:
     model.get("adapt", {}).setdefault("routers", True)
     if data.get("source") == "files" and "pack" not in data:
         data.setdefault("encoding", "bytes")
+    for table, key in REMOVED_KEYS:
+        tables.get(table, {}).pop(key, None)
+    for table, key in ((model, "kernels"), (model.get("adapt", {}), "experts")):
+        if table.get(key) == "legacy":
+            del table[key]
+    _convert_mixing(tables.get("mixing"))
     return tables
+
+
+def plan_fields(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """The fields of a stored plan in today's keys."""
+    fields = {**stored, "sync": copy.deepcopy(stored["sync"])}
+    for sync in fields["sync"]:
+        _convert_mixing(sync["mixing"])
+    return fields
+
+
+def _convert_mixing(mixing: Any) -> None:
+    """Remove the options that no longer exist from an algorithm's table, and from the tables within it."""
+    if not isinstance(mixing, dict):
+        return
+    if mixing.get("name") == "zero-one-adam":
+        mixing.pop("before_freeze", None)
+    for inner in (mixing.get("between"), *mixing.get("group", ())):
+        _convert_mixing(inner)
