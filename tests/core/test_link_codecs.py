@@ -76,14 +76,6 @@ def test_a_pool_s_codec_keeps_the_small_gradients_of_some_tokens(job: Path) -> N
     assert (errors.norm(dim=1) < 0.25 * gradients.norm(dim=1)).all()
 
 
-def test_a_stored_pool_keeps_its_gradients_codec(job: Path) -> None:
-    older = job.with_name("older.toml")
-    older.write_text(dump(open_defaults(load(job))).replace("compact_gradients = false", ""))
-    assert resumed(load(job), load_stored(older), open=True).compress.compact_gradients
-    earlier = ("compress.compact=true", "compress.compact_gradients=true")
-    assert planned(job, "1 Mbps", *earlier, speed="1 GFLOP/s").codecs[BACK] == "standardised/3"
-
-
 def test_pools_are_compact_unless_they_began_without(job: Path) -> None:
     pool = open_defaults(load(job))
     assert pool.compress.is_compact and not open_defaults(load(job, ["compress.name=rotated"])).compress.is_compact

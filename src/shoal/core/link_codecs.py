@@ -183,9 +183,7 @@ def _lossy_names(share: float, table: Compression) -> tuple[str, str]:
         return "rotated/8", "rotated/8"
     if not table.compact:
         return "rotated/8", "rotated/4"
-    if share < VERY_SLOW_SHARE:
-        return "standardised/6", "standardised/4" if table.compact_gradients else "rotated/4"
-    return "standardised/4", "standardised/3" if table.compact_gradients else "rotated/4"
+    return "standardised/6" if share < VERY_SLOW_SHARE else "standardised/4", "rotated/4"
 
 
 def _typical_activation(graph: OpGraph) -> Value:

@@ -120,7 +120,7 @@ class Pipeline:
             incoming,
             masks=not table.selects_gradients,
             per_token=table.selects_per_token,
-            checks_gradients=table.name == AUTO and not (table.gradients or table.compact_gradients),
+            checks_gradients=table.name == AUTO and not table.gradients,
         )
         self.evaluation_wire: Wire | None = None
         """Compresses the messages of evaluations, once its codecs have passed the check; None: they are exact."""
