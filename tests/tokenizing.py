@@ -9,7 +9,7 @@ from shoal.job import Job, published
 
 def tokenizer_of(job: Job) -> Tokenizer:
     """Raises `UserError` if the tokenizer cannot be downloaded or read."""
-    return load_tokenizer(published.tokenizer(job), job.base, job.data.rendering)
+    return load_tokenizer(published.tokenizer(job), job.base)
 
 
 def template_of(job: Job) -> Template:

@@ -1,7 +1,6 @@
 """Chat and exports prompt a model as it was trained, and an export describes it without touching other files."""
 
 import json
-import shutil
 from pathlib import Path
 
 import pytest
@@ -10,7 +9,6 @@ import transformers
 from huggingface_hub import ModelCard
 
 from shoal import job as jobs
-from shoal.core import loading
 from shoal.models.gguf.modelfile import modelfile
 from shoal.runtime.export.export_files import first_in_the_way
 from task_jobs import QUESTIONS, save_model, tokenizer, write_records
@@ -101,27 +99,6 @@ def test_untrained_tokens_of_the_template_are_trained(shoal, rows, expected):
     if expected:
         reply = answer(shoal, trained(shoal))
         assert (reply["text"].strip(), reply["ending"]) == ("cod", "end")
-
-
-def test_a_resumed_run_keeps_conversations_whole_that_a_new_one_splits(shoal):
-    save_base_model("trained")
-    Path("own.jinja").write_text(
-        TEMPLATE.replace("{{ m.content }}", "{{ m.content }}{{ ' very' if loop.last and m.role == 'user' }}")
-    )
-    turns = [
-        [{"role": "user", "content": each["question"]}, {"role": "assistant", "content": "cod"}] for each in QUESTIONS
-    ]
-    records = [{"messages": 2 * each} for each in turns]
-    options = ("--set", "data.template=own.jinja", "--set", "data.held_out=0.34")
-    began = prepared(shoal, records, *options, "--set", "data.rendering=2")
-    shutil.copytree(trained(shoal), "runs/fish/1")
-    assert "other prompts than in chat" in shoal("evaluate", "runs/fish/1", "--max-tokens", 1).out
-    Path("fish.toml").unlink()
-    assert prepared(shoal, records, *options, "--resume").model_dump() == began.model_dump()
-    Path("fish.toml").unlink()
-    assert len(loading.load_corpus(prepared(shoal, records, *options)).train) == 2 * len(
-        loading.load_corpus(began).train
-    )
 
 
 @pytest.mark.parametrize("ending", ["", " <end>"])

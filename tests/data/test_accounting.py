@@ -237,7 +237,6 @@ def test_not_a_number_is_not_an_answer(tmp_path: Path) -> None:
     corpus, notices = load(tmp_path, [*rows, {"messages": [turn("system", nan), Q, A]}])
     assert shown(corpus) == [QA, f"system: {QA}"]
     assert notices == ['dropped 1 record: "completion" is missing or empty (a.jsonl, record 2)']
-    assert shown(load(tmp_path, rows, rendering=1)[0])[1] == "user: Q assistant: [nan]"
 
 
 def test_texts_have_splits_only_if_every_file_is_one(tmp_path: Path) -> None:

@@ -305,16 +305,3 @@ def test_a_pair_ends_where_its_conversation_would_be_split(folder: Path) -> None
         corpus, (prompt, chosen, _) = pair(folder, CALLED, [ASKED, YES])
     assert prompt == prompts_by_transformers(folder, QWEN3, CALLED, enable_thinking=False)[0]
     assert corpus.decode(chosen[len(prompt) :]).endswith("</tool_call><|im_end|>")
-
-
-def test_the_second_rendering_keeps_its_tokens(folder: Path) -> None:
-    corpus, notices = load(folder, QWEN3, [ASKED, YES, ASKED, YES], rendering=2)
-    question = "<|im_start|>user\nQ<|im_end|>\n<|im_start|>assistant\n"
-    whole = f"{question}Yes<|im_end|>\n{question}<think>\n\n</think>\n\nYes<|im_end|>\n"
-    assert corpus.train.ids_of(0).tolist() == corpus.encode(whole)
-    assert [corpus.decode(corpus.train.exchange(index)[1]) for index in (0, 1)] == ["Yes<|im_end|>\n"] * 2
-    assert not notices
-    _, (_, chosen, _) = pair(
-        folder, [ASKED, YES, ASKED, YES], [ASKED, YES, ASKED, turn("assistant", "No")], rendering=2
-    )
-    assert chosen == corpus.encode(whole)

@@ -184,17 +184,6 @@ def test_a_tokenizer_without_a_tokenizer_json(folder: Path) -> None:
     assert texts(corpus) == ["a{ f?<|endoftext|>}"] and corpus.encode(" f") == [256]
 
 
-@pytest.mark.filterwarnings("ignore::shoal.errors.Notice")
-def test_the_first_rendering_keeps_its_tokens(folder: Path) -> None:
-    add_beginning(folder)
-    records = [{"system": "S", "prompt": "a", "completion": "b", "label": False}, {"messages": TURNS}]
-    assert texts(load(folder, records[:1], rendering=1)) == ["user:\na\n\nassistant:\n{b<|im_end|>}"]
-    (folder / "chat_template.jinja").write_text(CHATML)
-    corpus = load(folder, [records[0]] * 100 + records[1:], rendering=1)
-    assert corpus.train.samples == 100
-    assert texts(corpus)[0] == "<|im_start|>user\na<|im_end|>\n<|im_start|>assistant\n{b<|im_end|>\n}"
-
-
 UNTRIMMED = """{% for m in messages %}{{ m.role }} {1}: {{ m.content }}{{ eos_token }}{% endfor %}
 {%- if add_generation_prompt %}assistant {1}: {% endif %}"""
 OPENS_THINKING = CHATML.replace("assistant\\n' }}{% endif %}", "assistant\\n<think>\\n' }}{% endif %}")

@@ -12,7 +12,8 @@ import pytest
 from shoal import data
 from shoal.data import documents
 from shoal.data.shards import ShardedCorpus
-from shoal.data.text import TextCorpus, find_files
+from shoal.data.splits import find_files
+from shoal.data.text import TextCorpus
 from shoal.errors import Notice, UserError
 
 TEXT = "".join(f"{n}: Grüße aus Zürich – „schöne Straße“ 🐟 日本\n" for n in range(60))

@@ -184,18 +184,3 @@ def test_second_values_are_named_and_a_refusal_is_an_answer(tmp_path):
     corpus, (notice,) = load(tmp_path, [{"messages": [question, turn("assistant", None, refusal="A")]}])
     assert shown(corpus) == [QA]
     assert notice.startswith('ignored fields "messages.speaker", "messages.text", "messages.train" in 1 record')
-
-
-@pytest.mark.parametrize(
-    ("record", "expected"),
-    [
-        (ATTACHED["LLaVA"], "user: <image> Q assistant: [A]"),
-        (ATTACHED["OpenAI"], QA),
-        ({"messages": [Q, turn("assistant", [marked("A", False)])]}, QA),
-        ({"messages": [Q, turn("tool", [{"profile_id": 7}]), A]}, "user: Q tool: assistant: [A]"),
-        (asking({"type": "tool_result", "content": "2"}, system=[TEXT]), QA),
-        (CALLING["LangChain"], CALLED.replace('{"x": 1}', "{}")),
-    ],
-)
-def test_earlier_runs_keep_their_reading(tmp_path, record, expected):
-    assert shown(load(tmp_path, [record], rendering=2)[0]) == [expected]

@@ -17,7 +17,7 @@ from pyarrow import parquet
 from data.test_accounting import A, Q, load, shown, turn, write
 from shoal.data.accounting import Accounting
 from shoal.data.formats import columnar, json_values
-from shoal.data.records import Rules, files, open_records
+from shoal.data.records import files, open_records
 from shoal.data.splits import Splits
 from shoal.data.tasks import labels
 from shoal.errors import UserError
@@ -127,8 +127,8 @@ def tokens(folder, path):
     return corpus.rows.train.tolist(), corpus.rows.held_out.tolist(), notices
 
 
-def answers(path, rules=None):
-    (file,) = open_records(Splits(train=[Path(path)]), None, Accounting(), rules or Rules())
+def answers(path):
+    (file,) = open_records(Splits(train=[Path(path)]), None, Accounting())
     return [record["answer"] for _, record in file]
 
 
@@ -248,7 +248,6 @@ def test_earlier_runs_keep_the_values_of_arrow_and_find_their_copy(tmp_path):
     dataset = datasets.Dataset.from_list([{"answer": {"x": 0.1, "y": None}}, {"answer": {"x": 12, "y": 0}}], features)
     dataset.to_parquet(tmp_path / "a.parquet")
     earlier = [{"x": 0.10000000149011612, "y": None}, {"x": 12.0, "y": 0}]
-    assert repr(answers(tmp_path / "a.parquet", Rules(rendering=2))) == repr(earlier)
 
     text = "".join(json.dumps({"answer": answer}) + "\n" for answer in earlier)
     copy = tmp_path / "data" / f"records-{hashlib.sha256(text.encode()).hexdigest()[:8]}.jsonl"

@@ -80,7 +80,6 @@ def test_every_task_refuses_an_image_unless_the_text_alone_is_asked_for(read: Re
     with pytest.raises(UserError, match=r'has an image in "prompt\.content\.image"'):
         read(family, records, task=task)
     alone = everything(read(family, records, task=task, text_only=True).train)
-    assert alone == everything(read(family, records, task=task, rendering=2).train)
     assert alone == everything(read(family, [{**records[0], "prompt": "cod"}], task=task).train)
 
 

@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shoal.data.text import TextCorpus, Windows, find_files, load_text
+from shoal.data.splits import find_files
+from shoal.data.text import TextCorpus, Windows, load_text
 from shoal.data.tokenizer import Bytes
 from shoal.errors import UserError
 

@@ -18,7 +18,8 @@ from shoal.data.tokenizer import Bytes
 BUILD = """
 import sys
 from pathlib import Path
-from shoal.data.text import find_files, load_text
+from shoal.data.splits import find_files
+from shoal.data.text import load_text
 from shoal.data.tokenizer import Bytes
 files = find_files(["*.txt"], Path(sys.argv[1]))
 print("ready", flush=True)

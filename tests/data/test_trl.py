@@ -24,7 +24,7 @@ from shoal import data
 from shoal.data.chat import load_template
 from shoal.data.packing import BEGINS, IGNORE
 from shoal.data.text import TextCorpus
-from shoal.data.tokenizer import RENDERING, load_tokenizer
+from shoal.data.tokenizer import load_tokenizer
 from shoal.data.turns import Conversation, read_turns
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::shoal.errors.Notice")]
@@ -88,12 +88,10 @@ def save_tokenizer(folder: Path, template: str, end: str) -> Path:
     return folder / "tokenizer"
 
 
-def by_shoal(
-    folder: Path, records: list[Any], template: str | None = None, rendering: int = RENDERING
-) -> list[tuple[list[int], list[int]]]:
+def by_shoal(folder: Path, records: list[Any], template: str | None = None) -> list[tuple[list[int], list[int]]]:
     """The ids and labels of each record."""
     (folder / "records.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
-    how = {"sequence": 4096, "held_out": 0.0, "args": {}, "base": folder, "template": template, "rendering": rendering}
+    how = {"sequence": 4096, "held_out": 0.0, "args": {}, "base": folder, "template": template}
     corpus = data.load(source="records", files=["records.jsonl"], tokenizer="tokenizer", **how)
     assert isinstance(corpus, TextCorpus) and corpus.vocab
     marks, ids = np.divmod(corpus.rows.train.astype(np.int64), corpus.vocab)
@@ -127,10 +125,9 @@ def learned(folder: Path, rows: list[tuple[list[int], list[int]]]) -> Iterator[s
 
 def assert_equal(folder: Path, records: list[Any], template: str | None = None, **settings: Any) -> None:
     theirs = by_trl(folder, records, **settings)
-    for rendering in (2, RENDERING):
-        ours = by_shoal(folder, records, template, rendering)
-        assert list(learned(folder, ours)) == list(learned(folder, theirs))
-        assert ours == theirs and len(ours) == len(records)
+    ours = by_shoal(folder, records, template)
+    assert list(learned(folder, ours)) == list(learned(folder, theirs))
+    assert ours == theirs and len(ours) == len(records)
 
 
 def test_texts_and_plain_completions(tmp_path: Path) -> None:
@@ -138,7 +135,6 @@ def test_texts_and_plain_completions(tmp_path: Path) -> None:
     assert_equal(tmp_path, [{"text": "A cod is a fish."}, {"text": " Ended already.\n<|im_end|>"}])
     assert_equal(tmp_path, [{"prompt": "A cod is a", "completion": " fish."}], "none")
     pairs = [{"prompt": "A cod is a ", "completion": "fish."}, {"prompt": "A fi", "completion": "sh"}]
-    assert by_shoal(tmp_path, pairs, "none", rendering=2) == by_trl(tmp_path, pairs)
     encode = load_tokenizer("tokenizer", tmp_path).encode
     for pair, (ids, labels) in zip(pairs, by_shoal(tmp_path, pairs, "none"), strict=True):
         prompt, answer = encode("<begin>" + pair["prompt"]), encode(pair["completion"] + "<|im_end|>")

@@ -13,7 +13,6 @@ import numpy as np
 
 from shoal.core.tasks import task_of
 from shoal.data import Corpus, Dataset, clients
-from shoal.data.records import Rules
 from shoal.data.splits import find_splits
 from shoal.data.text import TextCorpus
 from shoal.errors import UserError
@@ -112,5 +111,4 @@ def _new_split(job: Job, whole: Corpus, count: int) -> clients.Split:
         problem, hint = "only the records of a causal language model are split by a field", 'write "label" or "shards"'
         raise UserError(problem, key="data.clients.by", value="field", hint=hint)
     splits = find_splits(data.files, data.validation, job.base, held_out=data.held_out)
-    rules = Rules(rendering=data.rendering)
-    return clients.by_value(clients.values_of(whole, splits, data.encoding, how.field, rules), count)
+    return clients.by_value(clients.values_of(whole, splits, data.encoding, how.field), count)

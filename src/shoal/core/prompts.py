@@ -13,15 +13,11 @@ from shoal.core.inputs import has_prompts
 from shoal.core.tasks import load_task
 from shoal.data import Corpus
 from shoal.data.chat import Template, load_template
-from shoal.data.chat.formatted import Frame
 from shoal.data.chat.replies import ParsedReply, ReplyParser
 from shoal.data.chat.tool_calls import Tools
 from shoal.data.detokenizer import Detokenizer
 from shoal.data.records.system_prompts import system_prompt_of
-from shoal.data.records.template_usage import (
-    TemplateUsage,
-    template_usage_of,
-)
+from shoal.data.records.template_usage import TemplateUsage, template_usage_of
 from shoal.data.tokenizer import Tokenizer, load_tokenizer
 from shoal.data.turns import SYSTEM, Conversation, Turn
 from shoal.job import Job, published
@@ -137,7 +133,7 @@ class Prompting:
 
 
 def tokenizer_of(job: Job) -> Tokenizer:
-    return load_tokenizer(published.tokenizer(job), job.base, job.data.rendering)
+    return load_tokenizer(published.tokenizer(job), job.base)
 
 
 def prompting(job: Job, corpus: Corpus) -> Prompting:
@@ -158,7 +154,7 @@ def prompting(job: Job, corpus: Corpus) -> Prompting:
     saved = generation_settings(job).get("eos_token_id", config.get("eos_token_id"))
     ends = [*tokenizer.end, *(saved if isinstance(saved, list) else [saved])]
     if template is not None:
-        ends = [*template.end_ids, *ends] if job.data.rendering >= 3 else _with_earlier_ends(template, ends)
+        ends = [*template.end_ids, *ends]
     return Prompting(
         tokenizer=tokenizer,
         template=template,
@@ -178,12 +174,3 @@ def generation_settings(job: Job) -> dict[str, Any]:
         with suppress(OSError, ValueError, TypeError):
             return {**json.loads((published.model_folder(job) / "generation_config.json").read_bytes())}
     return {}
-
-
-def _with_earlier_ends(template: Template, ends: Sequence[Any]) -> list[Any]:
-    """Before ``data.rendering = 3``: the first special token after an answer, `ends`, and the token after calls."""
-    tokenizer = template.tokenizer
-    special = {token for token in tokenizer.added if not token.isspace()}
-    after = tokenizer.encode(Frame(template).closing)
-    learned = [token for token in after if tokenizer.decode([token]).strip() in special][:1]
-    return [*learned, *ends, *tokenizer.encode(template.reply_format.call_end)[-1:]]

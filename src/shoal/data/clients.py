@@ -19,7 +19,7 @@ from torch import Tensor
 from shoal.data.accounting import Accounting
 from shoal.data.corpus import Corpus, Dataset
 from shoal.data.packing import Packed
-from shoal.data.records import Rules, open_records
+from shoal.data.records import open_records
 from shoal.data.splits import Splits
 from shoal.data.tasks.images import Images
 from shoal.data.text import TextCorpus
@@ -145,13 +145,13 @@ def labels_of(corpus: Corpus) -> Groups:
     return found
 
 
-def values_of(corpus: TextCorpus, splits: Splits, encoding: str | None, field: str, rules: Rules) -> Groups:
+def values_of(corpus: TextCorpus, splits: Splits, encoding: str | None, field: str) -> Groups:
     """The value of `field` in the record of each unit.
 
     Raises:
         UserError: a record lacks it.
     """
-    files = open_records(splits, encoding, Accounting(), rules)
+    files = open_records(splits, encoding, Accounting())
     values = {place: record.get(field) for file in files for place, record in file}
     found = list[list[Hashable]]()
     for dataset in (corpus.train, corpus.held_out):

@@ -11,16 +11,12 @@ from torch.utils.data import default_collate
 
 from shoal.data import formats, samples, shards, stdlib, text
 from shoal.data.chat import load_template
-from shoal.data.chat.formatted import FormattingOnce
 from shoal.data.corpus import Corpus
-from shoal.data.listing import kind_of
 from shoal.data.packing import Packing
-from shoal.data.records import legacy, load_records
-from shoal.data.records.template_usage import (
-    Variables,
-)
-from shoal.data.splits import find_files, find_splits
-from shoal.data.tokenizer import RENDERING, load_tokenizer
+from shoal.data.records import load_records
+from shoal.data.records.template_usage import Variables
+from shoal.data.splits import find_splits
+from shoal.data.tokenizer import load_tokenizer
 from shoal.errors import Notice, UserError
 from shoal.utils.imports import call, resolve
 
@@ -42,7 +38,6 @@ def load(
     template: str | None = None,
     pack: Packing = True,
     validation: Sequence[str] | None = None,
-    rendering: int = RENDERING,
     system: str | None = None,
     variables: Variables = None,
     text_only: bool = False,
@@ -66,7 +61,6 @@ def load(
         collate: ``package.module:callable`` that collates a dataset's samples; None uses torch's default.
         fields, template, pack, system, variables, text_only: for ``"records"``; see `shoal.data.records`.
         validation: paths and globs of files that are held out, instead of a share of `files`.
-        rendering: the version of the rules by which data becomes tokens.
         labels, private, min_members, clients: concern the task and the run, not the corpus. They are accepted so that
             a whole table can be passed, as in ``load(**dict(job.data), base=job.base)``.
 
@@ -104,7 +98,7 @@ def load(
         raise UserError(whose, key="data.encoding", value=encoding, hint="leave it out")
     if source == "tokens" and len(files) != 1:
         raise UserError("exactly one token file is needed", key="data.files", value=list(files), hint="name one")
-    how: dict[str, Any] = {"tokenizer": load_tokenizer(tokenizer, base, rendering), "sequence": sequence}
+    how: dict[str, Any] = {"tokenizer": load_tokenizer(tokenizer, base), "sequence": sequence}
     if source == "tokens":
         return text.load_tokens(base / files[0], **how, pack=pack)
     if source == "stdlib":
@@ -114,18 +108,10 @@ def load(
     if source == "shards":
         found = shards.survey(files, base, validation=validation, fields=fields, encoding=encoding, held_out=held_out)
         return _with_notices(shards.load_shards(found, **how, held_out=held_out))
-    if rendering == 1:
-        splits = legacy.splits(find_files(files, base, is_data=kind_of(source)), records=source == "records")
-    else:
-        splits = find_splits(files, validation, base, held_out=held_out, records=source == "records")
+    splits = find_splits(files, validation, base, held_out=held_out, records=source == "records")
     if source == "records":
-        own = legacy.SearchedTemplate.of(base / tokenizer) if rendering == 1 and tokenizer != "bytes" else None
-        if own and template is None:
-            how["template"] = own
-        else:
-            renderer = load_template(template, how["tokenizer"], base)
-            how["template"] = renderer if rendering == 1 else FormattingOnce(renderer)
-        how |= {"fields": fields, "pack": pack, "rendering": rendering, "system": system, "variables": variables}
+        how["template"] = load_template(template, how["tokenizer"], base)
+        how |= {"fields": fields, "pack": pack, "system": system, "variables": variables}
         corpus = load_records(splits, **how, held_out=held_out, encoding=encoding, text_only=text_only)
     else:
         if all(formats.reader(path) for path in splits.train):

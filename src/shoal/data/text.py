@@ -21,12 +21,10 @@ from shoal.data.baselines import LIMIT, entropies
 from shoal.data.corpus import Corpus, Dataset, Example
 from shoal.data.documents import Document
 from shoal.data.packing import IGNORE, Origins, Packed, Packing
-from shoal.data.splits import Splits, find_files
+from shoal.data.splits import Splits
 from shoal.data.tokenizer import Tokenizer, character_start, decoded_parts
 from shoal.errors import UserError
 from shoal.utils import progress
-
-__all__ = ["TextCorpus", "Windows", "cached", "checked", "find_files", "load_text", "load_tokens"]
 
 FORMAT = 6
 """Cache version. Increase it when the same files would give different tokens or a different held-out split."""
@@ -99,7 +97,7 @@ class TextCorpus(Corpus):
 
     @cached_property
     def accounting(self) -> Accounting | None:
-        """What was counted while tokenising, and what this sequence length truncates. Older token files have none."""
+        """What was counted while tokenising, and what this sequence length truncates. Optional in a token file."""
         try:
             made = Accounting.from_json(self.rows.about["accounting"])
             made.rename(self._name_of)

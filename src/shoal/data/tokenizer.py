@@ -20,9 +20,6 @@ from shoal.errors import UserError
 from shoal.utils.hub import PROCESSOR_TEMPLATE, TOKENIZER_FILES, VOCABULARIES
 from shoal.utils.installation import install_command
 
-RENDERING = 3
-"""The default of ``data.rendering``. Increase it, and keep the old code, when the same data would give other tokens."""
-
 CHUNK = 1 << 20
 """Bytes per call of the Hugging Face tokenizer, split at line ends. It needs about 100 times its input in memory."""
 
@@ -297,24 +294,8 @@ def _processor_template(folder: Path) -> str | None:
         raise UserError("it holds no chat template", file=str(file), hint="repair or delete it") from error
 
 
-class _FirstRendering(HuggingFace):
-    """``data.rendering = 1``: no beginning-of-text token, and a token in two parts belongs to the later one."""
-
-    def __init__(self, path: Path) -> None:
-        super().__init__(path)
-        self.begin = ()
-
-    def _marked(self, encoding: Any, parts: Sequence[Part]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
-        last = np.array([stop for _, stop in encoding.offsets], np.int64) - 1
-        part = np.searchsorted(np.cumsum([len(text) for text, _ in parts]), last, side="right")
-        return np.array(encoding.ids, np.uint32), np.array([learned for _, learned in parts], np.bool_)[part]
-
-
-def load_tokenizer(name: str, base: Path, rendering: int = RENDERING) -> Tokenizer:
+def load_tokenizer(name: str, base: Path) -> Tokenizer:
     """``"bytes"``, or the path of a ``tokenizer.json`` or of a tokenizer's folder, relative to `base`.
-
-    Args:
-        rendering: the job's ``data.rendering``.
 
     Raises:
         UserError: the file cannot be read, or the library is not installed.
@@ -322,8 +303,6 @@ def load_tokenizer(name: str, base: Path, rendering: int = RENDERING) -> Tokeniz
     if name == "bytes":
         return Bytes()
     path = base / name
-    if rendering == 1:
-        return _FirstRendering(path)
     if not has_tokenizer(path) or (file_of(path).is_file() and not (path / "tokenizer_config.json").is_file()):
         return HuggingFace(path)
     stats = [file.stat() for name in (*TOKENIZER_FILES, "config.json") if (file := path / name).is_file()]

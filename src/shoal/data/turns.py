@@ -114,14 +114,10 @@ def read_turns(
     Raises:
         ValueError: a message is malformed, or `NotText`. The text continues a sentence that begins with the record.
     """
-    check_length(messages)
-    omissions = Omissions(names=[] if ignored is None else ignored, prefix=prefix, text_only=text_only)
-    return [turn for message in messages for turn in _turns(message, omissions)]
-
-
-def check_length(messages: Sequence[Any]) -> None:
     if len(messages) > MOST_TURNS:
         raise ValueError(f"has {len(messages):,} messages, and the limit is {MOST_TURNS:,}")
+    omissions = Omissions(names=[] if ignored is None else ignored, prefix=prefix, text_only=text_only)
+    return [turn for message in messages for turn in _turns(message, omissions)]
 
 
 def _turns(message: Any, omissions: Omissions) -> list[Turn]:

@@ -136,11 +136,6 @@ class Data(Table):
         description='For source = "records": leave out images, audio, video and other parts of messages that cannot be'
         " read, instead of refusing their records.",
     )
-    rendering: Literal[1, 2, 3] = Field(
-        default=3,
-        description="Version of the rules that turn data into tokens. A resumed run keeps its own: 1 is that of Shoal"
-        " 0.1.0, and 2 that of 0.2.0 to 0.4.0.",
-    )
     pack: bool | Literal["dynamic"] = Field(
         default=True,
         description="Pack several short records into one sequence, with no attention between them. With true, a sample"
@@ -203,8 +198,6 @@ class Data(Table):
             raise WrongValueError(
                 f'only used with source = "files", but source is "{self.source}"', 'write source = "files"', key="files"
             )
-        if self.validation and self.rendering == 1:
-            raise WrongValueError("needs rendering = 2 or later", "leave it out, or start a new run", key="validation")
         if self.source not in ("stdlib", *of_files) and ":" not in self.source:
             hint = schema.nearest(self.source, ["stdlib", *of_files, "package.module:callable"])
             raise WrongValueError("no such source", hint, key="source")

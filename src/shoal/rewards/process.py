@@ -165,7 +165,7 @@ def _advice(error: Exception, call: Call) -> str:
     if has_messages and re.search("'list' object has no|(got|not) '?list", str(error)):
         return '; the prompts are messages, so the text of a completion is completion[0]["content"]'
     if re.search("'(int|float)' object has no|got '(int|float)'", str(error)):
-        return "; a column of numbers is passed as numbers, also from a CSV file (grpo.csv_numbers)"
+        return "; a column of numbers is passed as numbers, also from a CSV file; JSON Lines keeps text as text"
     return ""
 
 

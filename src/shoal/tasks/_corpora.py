@@ -27,8 +27,7 @@ def sequences(job: Job, form: str) -> Corpus:
         return default(job)
     refuse_unused_keys(job)
     keys = {"source", "files", "validation", "sequence", "encoding", "fields", "template", "system", "variables"}
-    settings = job.data.model_dump(include={*keys, "rendering", "text_only"})
-    settings["csv_numbers"] = job.grpo.csv_numbers
+    settings = job.data.model_dump(include={*keys, "text_only"})
     return load_sequences(form, **_common_settings(job), **settings, tokenizer=published.tokenizer(job))
 
 

@@ -93,7 +93,7 @@ class Scorer(Task, ABC):
 
     def preprocessors(self) -> dict[str, Any]:
         """The pipeline's arguments that prepare its input."""
-        tokenizer: Any = load_tokenizer(published.tokenizer(self.job), self.job.base, self.job.data.rendering)
+        tokenizer: Any = load_tokenizer(published.tokenizer(self.job), self.job.base)
         return {"tokenizer": tokenizer.transformers}
 
     @abstractmethod

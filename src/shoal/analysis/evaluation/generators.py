@@ -17,7 +17,6 @@ from shoal.core.prompts import Prompting
 from shoal.core.tasks import load_task
 from shoal.data.accounting import escaped
 from shoal.data.chat.replies import ParsedReply
-from shoal.data.packing import Packed
 from shoal.data.tasks.store import Rows
 from shoal.errors import UserError
 from shoal.inference.answer_weights import Use
@@ -68,10 +67,6 @@ def evaluate(
     references = references_of(samples, questions, prompting)
     overlap = count_overlap(job, samples.dataset, [*questions], tell)
     notes += overlap_notes(overlap, len(questions))
-    if job.data.rendering < 3 and _has_earlier_answers(samples.dataset):
-        notes.append(
-            "under this run's data.rendering, earlier answers may be asked for with other prompts than in chat"
-        )
     prompts = [ids for ids, _ in questions.values()]
     limits = [max_tokens] if max_tokens else _default_limits(job, prompting, questions)
     models = models_of(job, answerer, notes)
@@ -123,10 +118,6 @@ def _questions(job: Job, samples: Samples, limit: int) -> tuple[dict[int, Questi
         hint = "name records that have them"
         raise NoAnswersError(f"the {samples.name} data has no prompts with answers", key="DATA", hint=hint)
     return dict(chosen), len(every) if len(chosen) == limit else len(chosen)
-
-
-def _has_earlier_answers(dataset: object) -> bool:
-    return isinstance(dataset, Packed) and len({*dataset.answers[:, 0].tolist()}) < len(dataset.answers)
 
 
 def _fitting(questions: Mapping[int, Question], context: int, notes: list[str]) -> dict[int, Question]:

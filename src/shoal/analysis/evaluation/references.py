@@ -83,8 +83,7 @@ def _answers_in_files(samples: Samples, indices: Collection[int]) -> dict[int, s
     with suppress(UserError, OSError, ValueError, LookupError):
         wanted = _questions_by_record(samples.dataset, corpus.origins(samples.dataset), indices)
         splits = find_splits(data.files, data.validation, job.base, held_out=data.held_out)
-        rules = Rules(rendering=data.rendering, text_only=data.text_only)
-        for file in open_records(splits, data.encoding, splits.accounting(), rules):
+        for file in open_records(splits, data.encoding, splits.accounting()):
             for number, texts in _answers_of(job, file, wanted[file.name]).items():
                 questions = wanted[file.name][number]
                 if len(questions) == len(texts):  # otherwise it is not known which is which
@@ -111,7 +110,7 @@ def _answers_of(job: Job, file: RecordFile, numbers: Collection[int]) -> dict[in
         names = fields.preference_fields(file.first, file.name, names)[0]
     elif task == "seq2seq":
         names = names or fields.source_and_target(file.first)
-    forms = Forms(file.first, file.name, names, rules=file.rules)
+    forms = Forms(file.first, file.name, names, rules=Rules(text_only=job.data.text_only))
     answers = {}
     for place, record in islice(file, max(numbers, default=0)):
         if place.number in numbers and isinstance(conversation := forms.read(record).sample, Conversation):

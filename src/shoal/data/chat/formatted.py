@@ -46,12 +46,7 @@ class FormattingOnce:
 
     def __init__(self, template: Template) -> None:
         self.template = template
-        self.digest = template.digest
         self.opening = template.opening
-
-    @property
-    def can_think(self) -> bool:
-        return self.template.can_think
 
     def parts(self, conversation: Conversation, notes: list[str] | None = None) -> list[Part]:
         """As `Template.parts`."""

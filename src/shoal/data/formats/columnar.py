@@ -32,14 +32,6 @@ def read_arrow(document: Document, fields: Collection[str] | None = None) -> Ent
     return entries_of(_arrow_batches(document, fields), document.path.name)
 
 
-def read_as_stored(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any]]:
-    """The rows of either kind of file with Arrow's own values, as ``data.rendering`` 1 and 2 take them."""
-    batches = _parquet_batches if document.path.suffix.lower() == ".parquet" else _arrow_batches
-    with explained(document.path.name):
-        for _, batch in batches(document, fields):
-            yield from batch.to_pylist()
-
-
 def entries_of(batches: Iterable[tuple[Any, Any]], name: str, number: int = 1) -> Entries:
     """The records in batches of the file `name`, each given with its schema. The first has this `number` there."""
     decode = None

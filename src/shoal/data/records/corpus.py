@@ -12,7 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,48 +23,34 @@ from shoal.data.chat.formatted import FormattingOnce
 from shoal.data.chat.round_trip import CheckedSplitter
 from shoal.data.chat.samples import Sample, horizon_for
 from shoal.data.packing import MARKS, Marking, Origins, Packing
-from shoal.data.records import forms, legacy
 from shoal.data.records.closings import with_learned_closings
 from shoal.data.records.files import RecordFile, blaming, digest_of, hold_out, open_records
+from shoal.data.records.forms import Forms
 from shoal.data.records.marked_parts import with_context
 from shoal.data.records.rules import Rules
 from shoal.data.records.spool import Spool
 from shoal.data.records.system_prompts import SystemPrompts
-from shoal.data.records.template_usage import (
-    UsageCounter,
-    Variables,
-    read_with_variables,
-)
+from shoal.data.records.template_usage import UsageCounter, Variables, read_with_variables
 from shoal.data.splits import Splits
 from shoal.data.text import TextCorpus
-from shoal.data.tokenizer import RENDERING, Part, Tokenizer
+from shoal.data.tokenizer import Tokenizer
 from shoal.data.turns import Conversation, Turn
 from shoal.utils import progress
 
-FORMAT = 11
+FORMAT = 12
 """Cache version. Increase it when the same records would give other tokens, another split or another accounting."""
-
-
-class Renderer(Protocol):
-    """The part of a `shoal.data.chat.Template` that this corpus needs."""
-
-    digest: str
-    opening: tuple[int, ...]
-
-    def parts(self, conversation: Conversation, notes: list[str] | None = None) -> list[Part]: ...
 
 
 def load_records(
     splits: Splits,
     *,
     tokenizer: Tokenizer,
-    template: Renderer,
+    template: Template,
     sequence: int,
     held_out: float,
     encoding: str | None = None,
     fields: Sequence[str] | None = None,
     pack: Packing = True,
-    rendering: int = RENDERING,
     system: str | None = None,
     variables: Variables = None,
     text_only: bool = False,
@@ -78,7 +63,7 @@ def load_records(
         encoding: that of the files; see `shoal.data.decoding`.
         fields: the fields to read; None detects them by name.
         pack: whether samples share windows; see `shoal.data.packing`.
-        rendering, text_only: the job's ``data.rendering`` and ``data.text_only``.
+        text_only: the job's ``data.text_only``.
         system: the system prompt of conversations that have none.
         variables: the job's ``data.variables``.
 
@@ -90,13 +75,11 @@ def load_records(
 
     def write(path: Path, usage: UsageCounter) -> None:
         accounting = splits.accounting()
-        rules = Rules(rendering=rendering, text_only=text_only)
-        files = open_records(splits, encoding, accounting, rules)
-        reader = legacy.Forms if rendering == 1 else partial(forms.Forms, rules=rules)
-        readers = [(file, reader(file.first, file.name, fields)) for file in files]
+        rules = Rules(text_only=text_only)
+        files = open_records(splits, encoding, accounting)
+        readers = [(file, Forms(file.first, file.name, fields, rules=rules)) for file in files]
         system_prompts = SystemPrompts(system, usage)
-        renderer = _Writer(tokenizer, template, rendering, system_prompts, horizon)
-        samples = _Samples(accounting, renderer)
+        samples = _Samples(accounting, _Writer(template, system_prompts, horizon))
         path.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryFile(dir=path.parent) as file, ThreadPoolExecutor(1, "tokenizer") as executor:
             spool = Spool(file, Marking(tokenizer, template.opening), executor)
@@ -111,12 +94,11 @@ def load_records(
             about = {"vocab": tokenizer.vocab, "begin": tokenizer.begin, **system_prompts.to_json()}
             about |= {"accounting": accounting.to_json(), "origins": [origin.to_json() for origin in origins]}
             writer = tokens.Verbatim(tokenizer.vocab)
-            training = renderer.for_training(spool.chosen(train))
+            training = with_learned_closings(spool.chosen(train), template)
             tokens.write(path, [training], [spool.chosen(held)], writer, about, marks=MARKS)
 
-    key = (FORMAT, "records", rendering, tokenizer.digest, template.digest, float(held_out), encoding, fields, system)
-    key += (variables or None, *["text only"] * text_only)
-    key += (horizon,) if rendering >= 3 else ()
+    key = (FORMAT, "records", tokenizer.digest, template.digest, float(held_out), encoding, fields, system)
+    key += (variables or None, text_only, horizon)
     found = text.cached(splits, key, lambda path: read_with_variables(partial(write, path), variables, template))
     corpus = TextCorpus(found, tokenizer=tokenizer, sequence=sequence, pack=pack, splits=splits)
     return text.checked(corpus, held_out, validation=bool(splits.validation))
@@ -125,33 +107,16 @@ def load_records(
 class _Writer:
     """Renders a text or a conversation as samples."""
 
-    def __init__(
-        self, tokenizer: Tokenizer, template: Renderer, rendering: int, system_prompts: SystemPrompts, horizon: int
-    ) -> None:
-        self._template = template
-        formatting = FormattingOnce(template) if isinstance(template, Template) else template
-        self._splitter = None
-        if rendering >= 3 and isinstance(formatting, FormattingOnce):
-            self._splitter = CheckedSplitter(formatting, horizon)
-        self._always_ends = rendering == 1
+    def __init__(self, template: Template, system_prompts: SystemPrompts, horizon: int) -> None:
+        self._splitter = CheckedSplitter(FormattingOnce(template), horizon)
         self._system_prompts = system_prompts
-        self._end = tokenizer.decode(tokenizer.end)
+        self._end = template.tokenizer.decode(template.tokenizer.end)
 
     def __call__(self, sample: str | Conversation, notes: list[str]) -> list[Sample]:
-        if isinstance(sample, Conversation):
-            conversation = self._system_prompts.applied(sample)
-            if self._splitter is None:
-                return [Sample(self._template.parts(conversation, notes))]
-            samples = self._splitter.samples(conversation, notes)
-            return (
-                _without_context(samples, sample.turns) if any("context" in turn for turn in sample.turns) else samples
-            )
-        end = "" if sample.endswith(self._end) and not self._always_ends else self._end
-        return [Sample([(sample + end, True)])]
-
-    def for_training(self, pieces: Iterator[NDArray[Any]]) -> Iterator[NDArray[Any]]:
-        """The marked ids of samples that are not held out."""
-        return pieces if self._splitter is None else with_learned_closings(pieces, self._splitter.template)
+        if isinstance(sample, str):
+            return [Sample([(sample.removesuffix(self._end) + self._end, True)])]
+        samples = self._splitter.samples(self._system_prompts.applied(sample), notes)
+        return _without_context(samples, sample.turns) if any("context" in turn for turn in sample.turns) else samples
 
 
 def _without_context(samples: Sequence[Sample], turns: Sequence[Turn]) -> list[Sample]:
@@ -178,7 +143,7 @@ class _Samples:
         """The validation records that are also training records, by their position in `_counts`."""
         self._origins = Origins()
 
-    def rendered(self, files: Sequence[tuple[RecordFile, forms.Forms | legacy.Forms]]) -> Iterator[list[Sample]]:
+    def rendered(self, files: Sequence[tuple[RecordFile, Forms]]) -> Iterator[list[Sample]]:
         """The samples of each record. Fields, notes and dropped records are counted."""
         accounting = self._accounting
         for file, reader in files:

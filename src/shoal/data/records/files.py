@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import math
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -23,9 +22,7 @@ from shoal.data.content import NotText
 from shoal.data.decoding import Losses, UndecodableError
 from shoal.data.documents import Document
 from shoal.data.file_kinds import refuse_known_kind
-from shoal.data.formats import columnar
 from shoal.data.formats.values import size_of
-from shoal.data.records.rules import DEFAULT_RULES, Rules
 from shoal.data.splits import Splits
 from shoal.errors import UserError
 
@@ -42,7 +39,6 @@ class RecordFile:
         validation: it is one of the validation files.
         first: its first records; see `FIRST`.
         count_losses: accounts for the undecodable records of its split, and refuses too many.
-        rules: by which it is read.
     """
 
     name: str
@@ -51,7 +47,6 @@ class RecordFile:
     document: Document
     reader: formats.Reader
     count_losses: Callable[[], None] = lambda: None
-    rules: Rules = DEFAULT_RULES
 
     def __iter__(self) -> Iterator[tuple[Place, formats.Record]]:
         for number, record in enumerate(self.reader(self.document, None), 1):
@@ -61,36 +56,32 @@ class RecordFile:
                 yield Place(self.name, number), record
 
 
-def open_records(
-    splits: Splits, encoding: str | None, accounting: Accounting, rules: Rules = DEFAULT_RULES
-) -> list[RecordFile]:
+def open_records(splits: Splits, encoding: str | None, accounting: Accounting) -> list[RecordFile]:
     """The training files and then the validation files. Those without records are counted as skipped.
 
     Raises:
         UserError: a split has no record file, or a file is malformed.
         OSError: a file cannot be read.
     """
-    train = _open_split(splits, encoding, accounting, rules, validation=False)
-    return train + _open_split(splits, encoding, accounting, rules, validation=True)
+    train = _open_split(splits, encoding, accounting, validation=False)
+    return train + _open_split(splits, encoding, accounting, validation=True)
 
 
-def _open_split(
-    splits: Splits, encoding: str | None, accounting: Accounting, rules: Rules, *, validation: bool
-) -> list[RecordFile]:
+def _open_split(splits: Splits, encoding: str | None, accounting: Accounting, *, validation: bool) -> list[RecordFile]:
     losses = Losses(accounting)
     firsts = dict[Path, list[formats.Record]]()
 
     def open_document(path: Path) -> Document:
         document = formats.document_in(path, encoding)
-        entries = _reader(path, rules)(document, None) if document.size else ()
-        firsts[path] = first_of(entries, math.inf if rules.are_earlier else FIRST_CHARACTERS)
+        entries = _reader(path)(document, None) if document.size else ()
+        firsts[path] = first_of(entries)
         return document
 
     @cache
     def count_losses() -> None:
         """Read the split once more. That is only needed if a record is undecodable."""
         for document in found:
-            for number, entry in enumerate(_reader(document.path, rules)(document, None), 1):
+            for number, entry in enumerate(_reader(document.path)(document, None), 1):
                 losses.records += 1
                 if isinstance(entry, UndecodableError):
                     losses.drop_record(Place(splits.name(document.path), number), entry)
@@ -103,32 +94,31 @@ def _open_split(
     made = list[RecordFile]()
     for document in found:
         name = splits.name(document.path)
+        reader = _reader(document.path)
         if first := firsts[document.path]:
-            reader = _reader(document.path, rules)
             file = partial(RecordFile, name=name, validation=validation, first=first, document=document)
-            made.append(file(reader=reader, count_losses=count_losses, rules=rules))
+            made.append(file(reader=reader, count_losses=count_losses))
         else:
-            if any(_reader(document.path, rules)(document, None)):
+            if any(reader(document, None)):
                 count_losses()
             accounting.skip(name, "no records")
     return made
 
 
-def _reader(path: Path, rules: Rules) -> formats.Reader:
+def _reader(path: Path) -> formats.Reader:
     reader = formats.reader(path)
     assert reader is not None
-    is_columnar = reader in (columnar.read_parquet, columnar.read_arrow)
-    return columnar.read_as_stored if is_columnar and rules.are_earlier else reader
+    return reader
 
 
-def first_of(entries: Iterable[formats.Entry], most_characters: float = FIRST_CHARACTERS) -> list[formats.Record]:
+def first_of(entries: Iterable[formats.Entry]) -> list[formats.Record]:
     """The first records that can be decoded."""
     first = list[formats.Record]()
     characters = 0
     for record in islice((entry for entry in entries if isinstance(entry, dict)), FIRST):
         first.append(record)
         characters += size_of(record)
-        if characters > most_characters:
+        if characters > FIRST_CHARACTERS:
             break
     return first
 

@@ -183,11 +183,10 @@ def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False, rul
         variables = parsed(fields.take(("chat_template_kwargs",), always=True)) or {}
         if not isinstance(variables, dict):
             raise ValueError("has chat_template_kwargs that cannot be read as a JSON table")
-        tools = json_list(fields.take(_TOOLS, always=True) or [], "tools")
-        tools = tools if rules.are_earlier else read_tools(tools)
+        tools = read_tools(json_list(fields.take(_TOOLS, always=True) or [], "tools"))
         sample = Conversation(turns, tools, {key: value for key, value in variables.items() if value is not None})
     dropped = marked(record, form, fields.used, conversation=not isinstance(sample, str))
-    attached = [] if dropped or rules.are_earlier else fields.attached(is_text=isinstance(sample, str))
+    attached = [] if dropped else fields.attached(is_text=isinstance(sample, str))
     if rules.text_only and (attached or any(attachments.kind_named(n.rpartition(".")[2]) for n in fields.ignored)):
         sample = _without_placeholders(sample)
     if not dropped and isinstance(sample, Conversation) and not any(map(is_learned, sample.turns)):

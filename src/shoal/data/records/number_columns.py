@@ -120,5 +120,5 @@ def _plain(cell: str) -> str:
 def _ambiguous(place: Place, cell: str) -> UserError:
     readings = " or ".join(f"{value_with(mark, _plain(cell)):f}" for mark in (POINT, COMMA))
     problem = f"{place}: the answer {cell} may mean {readings}"
-    hint = "save it without thousands separators, or with a fourth decimal; if it is text, set grpo.csv_numbers = false"
+    hint = "save it without thousands separators, or with a fourth decimal; if it is text, use JSON Lines"
     return UserError(problem, key="data.files", hint=hint)

@@ -10,7 +10,6 @@ from shoal.data import attachments
 from shoal.data.accounting import is_empty
 from shoal.data.content import plain
 from shoal.data.parts import Keys, are_parts, has_clear_part, text_in
-from shoal.data.records import earlier_messages
 from shoal.data.records.names import SYSTEMS
 from shoal.data.records.rules import Rules
 from shoal.data.turns import Turn, is_messages, messages_or_text
@@ -48,15 +47,13 @@ class Fields:
         """As `shoal.data.turns.messages_or_text` for the field `name`. Content parts are a message of `role`."""
         value = self.record.get(name)
         items = value if isinstance(value, list) else [value]
-        if not self.rules.are_earlier and not is_messages(items) and has_clear_part(items):
+        if not is_messages(items) and has_clear_part(items):
             return [{"role": role, "content": value}]
         return messages_or_text(value)
 
     def text_of_parts(self, name: str, value: Any) -> str | None:
         """None unless `value`, of the field `name`, is content parts or Gemini's table of them."""
         is_table = isinstance(value, dict) and isinstance(value.get("parts"), list)
-        if self.rules.are_earlier:
-            return earlier_messages.joined(value["parts"], [])[0] if is_table else None
         omissions = self.rules.omissions(self.ignored, f"{name}.")
         if not is_table:
             return text_in(value, omissions) if are_parts(value) else None

@@ -13,7 +13,7 @@ from pydantic import BaseModel, ConfigDict
 from shoal.data.chat.preambles import REASONING
 from shoal.data.chat.replies import ParsedReply
 from shoal.data.chat.reply_format import THINKING
-from shoal.data.chat.template import features_of
+from shoal.data.chat.template import Template, features_of
 from shoal.data.turns import Conversation, is_learned
 
 Variables = Mapping[str, Any] | Literal["auto"] | None
@@ -66,11 +66,11 @@ class UsageCounter:
         return TemplateUsage(variables={**self._defaults, **usual}, features=sorted(self._features))
 
 
-def read_with_variables(read: Callable[[UsageCounter], None], variables: Variables, template: object) -> None:
+def read_with_variables(read: Callable[[UsageCounter], None], variables: Variables, template: Template | None) -> None:
     """Call `read`. With "auto", thinking is off; at the first reasoning, reading starts again with thinking on."""
     if variables != "auto":
         read(UsageCounter(variables or {}))
-    elif not getattr(template, "can_think", False):
+    elif template is None or not template.can_think:
         read(UsageCounter({}))
     else:
         try:
@@ -80,7 +80,7 @@ def read_with_variables(read: Callable[[UsageCounter], None], variables: Variabl
 
 
 def template_usage_of(corpus: object) -> TemplateUsage:
-    """What `corpus` carries; nothing for one of an earlier version."""
+    """What `corpus` carries; the usage is optional, and empty by default."""
     try:
         return TemplateUsage.model_validate(getattr(corpus, "template_usage", None))
     except ValueError:

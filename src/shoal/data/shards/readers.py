@@ -6,7 +6,6 @@ import importlib
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple, Protocol, cast
 
-from shoal.data.documents import NOT_TEXT as NOT_TEXT
 from shoal.data.shards.parts import Content, Part, Reading, digest_of, fingerprint
 from shoal.data.tokenizer import character_start
 

@@ -15,10 +15,10 @@ from pydantic import Field
 from shoal.data import documents, token_arrays, tokens
 from shoal.data.accounting import Accounting
 from shoal.data.compressed import plain_name
+from shoal.data.documents import NOT_TEXT
 from shoal.data.listing import list_files
 from shoal.data.shards import duplicates, grouping, readers, unpacking
 from shoal.data.shards.parts import LARGE_BYTES, Reading, Shard, Stored, hash_of
-from shoal.data.shards.readers import NOT_TEXT
 from shoal.data.shards.scanning import NOT_RECORDS, Scanned, Scanner
 from shoal.data.splits import Splits, find_splits
 from shoal.errors import UserError

@@ -99,22 +99,15 @@ def _tokenised(
 
 
 def _of_conversations(chosen: Conversation, rejected: Conversation, request: Request, place: Place) -> Tokenised:
-    template, notes = request.template, list[str]()
-    assert template is not None
     chosen = request.system_prompts.applied(chosen)
     rejected = request.system_prompts.applied(rejected)
     shared = _shared(chosen.turns[:-1], rejected.turns[:-1])
     refuse_marked_parts([*chosen.turns[shared:], *rejected.turns[shared:]])
-    if request.splitter is not None:
-        prompt, better, worse = _as_generated(chosen, rejected, request.splitter, notes)
-    else:
-        first = next(k for k, turn in enumerate(chosen.turns) if is_learned(turn))
-        texts = [template.prompt(replace(chosen, turns=chosen.turns[:first]))]
-        texts += ["".join(text for text, _ in template.parts(each, notes)) for each in (chosen, rejected)]
-        prompt, better, worse = ([*template.opening, *request.tokenizer.encode(text)] for text in texts)
+    notes = list[str]()
+    tokenised = _as_generated(chosen, rejected, request.splitter, notes)
     for note in dict.fromkeys(notes):
         request.accounting.note(place, note)
-    return prompt, better, worse
+    return tokenised
 
 
 def _as_generated(chosen: Conversation, rejected: Conversation, splitter: Splitter, notes: list[str]) -> Tokenised:

@@ -107,7 +107,7 @@ def entries(request: Request) -> Iterator[Entry]:
         columns = dict.fromkeys(name for record in file.first for name in record)
         numbers = NumberColumns()
         is_csv = file.reader is separated.read
-        if is_csv and request.csv_numbers:
+        if is_csv:
             numbers.scan(file, request.accounting, texts=form, answer=answer_field)
         source = _Source(form=form, answer=answer_field, numbers=numbers, is_csv=is_csv)
         for place, record in file:
@@ -180,7 +180,7 @@ def _read(
     if accepted := _accepted_answers(answer, is_csv=source.is_csv):
         stored["accepted"] = accepted
     answer_turns = last_turns if source.answer is None else _answer_turns(answer, request.rules)
-    if request.rules.rendering >= 3 and (calls := _calls_in(answer_turns)):
+    if calls := _calls_in(answer_turns):
         stored["calls"] = calls
     return request.system_prompts.applied(replace(reading.sample, turns=turns)), stored
 

@@ -40,18 +40,15 @@ class Request:
     limit: int
     accounting: Accounting
     system_prompts: SystemPrompts
-    csv_numbers: bool = True
     rules: Rules = DEFAULT_RULES
 
     @cached_property
-    def splitter(self) -> Splitter | None:
-        """None under rules that render a conversation as a whole."""
-        if self.template is None or self.rules.rendering < 3:
-            return None
+    def splitter(self) -> Splitter:
+        assert self.template is not None
         return CheckedSplitter(self.template, self.limit)
 
     def files(self) -> list[RecordFile]:
-        return open_records(self.splits, self.encoding, self.accounting, self.rules)
+        return open_records(self.splits, self.encoding, self.accounting)
 
     def contents(self, place: Place, turns: Sequence[Turn], *, as_prompt: bool) -> list[str]:
         """The texts of `turns`, for a task without a template. Tool calls are refused, and reasoning is named.

@@ -37,7 +37,8 @@ def entries(request: Request) -> Iterator[Entry]:
     accounting, unknown = request.accounting, request.transformers.unk_token_id
     keeps_lines = "\n" in request.tokenizer.decode(request.tokenizer.encode("a\na"))
     for file in request.files():
-        forms = Forms(file.first, file.name, request.fields or fields.source_and_target(file.first), rules=file.rules)
+        names = request.fields or fields.source_and_target(file.first)
+        forms = Forms(file.first, file.name, names, rules=request.rules)
         for place, record in file:
             with blaming(place):
                 reading = forms.read(record)

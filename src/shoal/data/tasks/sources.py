@@ -15,19 +15,15 @@ from shoal.data.chat import load_template
 from shoal.data.chat.formatted import FormattingOnce
 from shoal.data.records import Rules
 from shoal.data.records.system_prompts import SystemPrompts
-from shoal.data.records.template_usage import (
-    UsageCounter,
-    Variables,
-    read_with_variables,
-)
+from shoal.data.records.template_usage import UsageCounter, Variables, read_with_variables
 from shoal.data.splits import Splits, find_splits
 from shoal.data.tasks import labelled, masked, preferences, prompts, seq2seq, store
 from shoal.data.tasks.reading import Request
 from shoal.data.tasks.store import Entry, Layout, SequenceCorpus
-from shoal.data.tokenizer import RENDERING, Tokenizer, load_tokenizer
+from shoal.data.tokenizer import Tokenizer, load_tokenizer
 from shoal.errors import UserError
 
-FORMAT = 6
+FORMAT = 7
 """Cache version. Increase it when the same files would give other rows, another split or another accounting."""
 TEXT_TASKS: Mapping[str, tuple[Callable[[Request], Iterator[Entry]], type[Layout]]] = {
     "classification": (labelled.entries, labelled.Labelled),
@@ -57,8 +53,6 @@ def load_sequences(
     labels: Sequence[str] | None = None,
     system: str | None = None,
     variables: Variables = None,
-    csv_numbers: bool = True,
-    rendering: int = RENDERING,
     text_only: bool = False,
 ) -> SequenceCorpus:
     """The corpus for one of `TEXT_TASKS`, from the cache or written there first. Arguments as for `shoal.data.load`.
@@ -66,7 +60,6 @@ def load_sequences(
     Args:
         saved_labels: the classes that the model was saved with.
         labels: the job's ``data.labels``.
-        csv_numbers: its ``grpo.csv_numbers``.
 
     Raises:
         UserError: the source does not suit the task, or the files or the tokenizer cannot be used.
@@ -90,7 +83,7 @@ def load_sequences(
     if layout.has_bytes:
         settings["separator"] = 256  # at least
     if layout.has_template:
-        renderer = FormattingOnce(load_template(template, words, base))
+        renderer = load_template(template, words, base)
         limit = sequence
     else:
         renderer = None
@@ -110,10 +103,9 @@ def load_sequences(
             encoding=encoding,
             fields=fields,
             tokenizer=words,
-            template=renderer,
+            template=None if renderer is None else FormattingOnce(renderer),
             limit=limit,
-            csv_numbers=csv_numbers,
-            rules=Rules(rendering=rendering, text_only=text_only),
+            rules=Rules(text_only=text_only),
             accounting=accounting,
             system_prompts=SystemPrompts(system, usage),
         )
@@ -131,7 +123,7 @@ def load_sequences(
         )
 
     key = (FORMAT, task, source, words.digest, renderer and renderer.digest, float(held_out), encoding, fields, system)
-    key += (rendering, text_only, csv_numbers, variables or None, [*saved_labels], *(labels or ()))
+    key += (text_only, variables or None, [*saved_labels], *(labels or ()))
     rows = _cached_records(splits, key, limit, write) if records else text.cached(splits, (*key, limit), write)
     corpus = SequenceCorpus(rows, layout, lambda: words, splits.unalias)
     corpus.accounting.warn()

@@ -33,8 +33,6 @@ from shoal.utils import progress
 
 Rows = Sequence[Any]
 """A sample's rows, each a list or an array of ids."""
-NAMED = 100
-"""Samples of each split whose origin is stored."""
 _MULTIPLE = 8
 """Of a batch's width. Fewer shapes mean fewer kernels to select and fewer shapes for stages to infer."""
 
@@ -182,18 +180,18 @@ class SequenceCorpus(Corpus):
         return self.tokenizer.decode(tokens)
 
     def examples(self, count: int, *, held_out: bool = False) -> list[Example]:
-        split, origins = self._splits[held_out], self.rows.about["origins"][held_out]
-        places = [Place(self._name_of(file), number) for file, number in origins]
+        split = self._splits[held_out]
+        origins = self.origins(split) if "places" in self.rows.about else None
         return [
             Example(
-                title=str(places[index]) if index < len(places) else f"sample {index + 1}",
+                title=f"sample {index + 1}" if origins is None else str(origins[index]),
                 texts=self.layout.texts(split[index], self.tokenizer),
             )
             for index in range(min(count, len(split)))
         ]
 
     def origins(self, split: Sequences) -> Origins:
-        """The record of each sample of `split`. Raises `LookupError` for a file of an earlier version."""
+        """The record of each sample of `split`. Raises `LookupError` without the optional key ``places``."""
         origins = Origins.from_json(self.rows.about["places"][split is self.held_out], len(split))
         origins.rename(self._name_of)
         return origins
@@ -246,12 +244,10 @@ def write(
     orders = split(spool.digests, spool.training, held_out, spool.places, accounting, spool.lengths)
     separator = max(settings["vocab"], len(classes), settings.get("separator", 0))
     accounting.rename(alias)
-    places = ([spool.places[k] for k in order[:NAMED] for _ in range(spool.counts[k])][:NAMED] for order in orders)
     about = {
         "settings": {**settings, "separator": separator, "labels": [*classes.values()]},
         "places": [spool.origins(order, alias).to_json() for order in orders],
         "accounting": accounting.to_json(),
-        "origins": [[(alias(file), number) for file, number in split] for split in places],
         **defaults(),
     }
     numbers = {label: number for number, label in enumerate(classes)}

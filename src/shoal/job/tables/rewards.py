@@ -38,9 +38,6 @@ class Grpo(Table):
     patience: int = Field(
         default=30, ge=0, description="The run stops after this many steps in which no group gave a signal; 0: never."
     )
-    csv_numbers: bool = Field(
-        default=True, description="Whether rewards get a CSV file's columns of numbers as numbers, instead of as text."
-    )
     run_functions: bool = Field(
         default=True,
         description="Whether this machine runs the Python rewards. `shoal join` sets it to false without --allow.",
