@@ -2,7 +2,7 @@
 
     python benchmarks/all_weights_groups.py gpt 4090x8 3060x16 3060x32 4090x2+3090x2+3060x4 --keep DIR
     python benchmarks/all_weights_groups.py pretrain 4090x8 --fine-tune test.jsonl --keep DIR
-    python benchmarks/all_weights_groups.py distilgpt2 4090x4 --plain --keep DIR
+    python benchmarks/all_weights_groups.py distilgpt2 4090x4 --keep DIR
 
 A row takes 2 to 15 minutes of one core. A miniature of 0.1 M parameters learns Python's source. `gpt` is the built-in
 GPT with Muon, at one machine's best rate, and `pretrain` is the job that `shoal pretrain` writes, with its own length
@@ -26,7 +26,6 @@ import json
 import sysconfig
 import tempfile
 from collections.abc import Sequence
-from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -41,7 +40,6 @@ PARAMETERS = {"gpt": 102_060, "pretrain": 100_000, "distilgpt2": 81_912_576}
 REFERENCE_GFLOPS = 1.0
 """The speed of the machine that trains alone. A card's speed follows from that machine's time."""
 HALVINGS = 2
-DEFAULT_STEP = "flattened"
 PACKAGES = ("asyncio", "email", "idlelib", "logging", "multiprocessing", "unittest", "xml")
 SETTINGS = ("run.precision=float32", "run.threads=1", "run.sample=0", "run.eval_every=1000000")
 FINE_TUNING = ("model.adapt.name=none", "optimizer.lr=0.003", "batch.size=16", "run.steps=96", "run.eval_batches=32")
@@ -100,8 +98,8 @@ def write_job(folder: Path, kind: str, tokens: int | None) -> None:
     (folder / "source.toml").rename(job)
 
 
-def race(folder: Path, parameters: int, groups: Sequence[str], outer_steps: Sequence[str], seed: int) -> list[str]:
-    """Print the worths of `groups` with each of `outer_steps`. Returns the names of all runs."""
+def race(folder: Path, parameters: int, groups: Sequence[str], seed: int) -> list[str]:
+    """Print the worths of `groups`. Returns the names of all runs."""
     settings = as_flags([*SETTINGS, f"run.seed={seed}"])
     one = cluster_text([REFERENCE_GFLOPS], parameters)
     *_, alone = simulated(folder, "alone", one, *settings)
@@ -113,17 +111,15 @@ def race(folder: Path, parameters: int, groups: Sequence[str], outer_steps: Sequ
         losses.append(summary["held_out_loss"])
     print(f"one machine, with {steps} steps and ever half of them:", ", ".join(f"{loss:.3f}" for loss in losses))
     print(f"{'group':24}{'speed-up':>9}{'loss':>8}{'cost':>7}{'worth':>7}{'summary':>9}")
-    names = ["alone", *shorter]
-    for group, outer_step in product(groups, outer_steps):
-        name = group if outer_step == DEFAULT_STEP else f"{group}-{outer_step}"
-        names.append(name)
+    names = ["alone", *shorter, *groups]
+    for group in groups:
         times = [steps * STEP_S[card] / FASTER for card in cards_of(group)]
         cluster = cluster_text([REFERENCE_GFLOPS * alone["seconds"] / seconds for seconds in times], parameters)
-        *_, summary = simulated(folder, name, cluster, "--open", *settings, f"--set=optimizer.outer_step={outer_step}")
+        *_, summary = simulated(folder, group, cluster, "--open", *settings)
         speed_up = times[0] / summary["seconds"]
         cost = 2 ** float(np.interp(summary["held_out_loss"], losses, range(len(losses)), right=np.inf))
         figures = f"{speed_up:9.2f}{summary['held_out_loss']:8.3f}{cost:7.2f}{speed_up / cost:7.2f}"
-        print(f"{name:24}{figures}{summary['speed_up']:9.2f}", flush=True)
+        print(f"{group:24}{figures}{summary['speed_up']:9.2f}", flush=True)
     return names
 
 
@@ -148,7 +144,6 @@ def main() -> None:
     parser.add_argument("groups", nargs="*", help=f"cards with counts, joined by +; known: {', '.join(STEP_S)}")
     parser.add_argument("--tokens", type=int, help="for pretrain: the length of the run")
     parser.add_argument("--seed", type=int, default=0, help="of all runs; each seed needs its own folder")
-    parser.add_argument("--plain", action="store_true", help="also train each group with the plain outer step")
     parser.add_argument("--fine-tune", type=Path, metavar="RECORDS", help="for pretrain: GSM8K's test set")
     parser.add_argument("--keep", type=Path, help="a folder for the runs of one job; those in it are not repeated")
     options = parser.parse_args()
@@ -156,8 +151,7 @@ def main() -> None:
         folder = (options.keep or Path(scratch)).resolve()
         folder.mkdir(parents=True, exist_ok=True)
         write_job(folder, options.job, options.tokens)
-        outer_steps = [DEFAULT_STEP, "plain"] if options.plain else [DEFAULT_STEP]
-        names = race(folder, PARAMETERS[options.job], options.groups, outer_steps, options.seed)
+        names = race(folder, PARAMETERS[options.job], options.groups, options.seed)
         for name in names if options.fine_tune else ():
             print(f"after fine-tuning, {name}: {fine_tuned(folder, name, options.fine_tune):.3f}", flush=True)
 

@@ -1,8 +1,7 @@
-"""The targets of adapters through the commands: training, resuming and exporting, against transformers and peft."""
+"""The targets of adapters through the commands: training and exporting, against transformers and peft."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,6 @@ import torch
 
 from architectures.sweep import save_miniature, simulate, transformers, write_job
 from architectures.test_added_tokens import IDS, LORA, export, save_model
-from shoal.job.stored import load_stored
 
 peft = pytest.importorskip("peft", reason="needs shoal[hf]")
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("architectures")]
@@ -44,18 +42,9 @@ def test_further_targets_are_trained_and_exported(
     torch.testing.assert_close(loaded(IDS % 256).logits, merged(IDS % 256).logits, atol=1e-4, rtol=1e-4)
 
 
-def test_a_run_from_before_the_setting_resumes_with_its_experts(shoal: Shoal, tmp_path: Path) -> None:
+def test_a_run_says_that_the_experts_have_no_adapters(shoal: Shoal, tmp_path: Path) -> None:
     save_miniature("qwen3_moe", tmp_path / "model", num_hidden_layers=1)
     file = write_job(tmp_path, **LORA)
     new = simulate(shoal, file)
     assert not any("experts" in name for name in new.trained)
     assert "the routed experts; model.adapt.experts = true would add" in new.messages
-
-    old = simulate(shoal, file, "--set", "model.adapt.experts=legacy")
-    assert old.run is not None and any("experts" in name for name in old.trained)
-    stored = old.run / "job.toml"
-    stored.write_text(re.sub(r"(?m)^experts = .legacy.\n", "", stored.read_text()))
-    assert "legacy" not in stored.read_text()
-    resumed = simulate(shoal, file, "--resume", "--steps", "2")
-    assert resumed.run == old.run, resumed.messages
-    assert load_stored(stored).model.adapt.experts == "legacy"

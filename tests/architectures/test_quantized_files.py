@@ -193,14 +193,14 @@ from shoal.utils import kernels
 
 calls = []
 quantize.dequantize_nf4 = lambda *args: calls.append(1) or kernels.dequantize_nf4(*args)
-for family, legacy in (("llama", False), ("qwen3_moe", False), ("llama", True)):
-    lean.apply(model := compact.compact(adapted(family), "nf4", legacy=legacy))
+for family in ("llama", "qwen3_moe"):
+    lean.apply(model := compact.compact(adapted(family), "nf4"))
     kernels.has_streams = lambda device: False
     expected = loss_and_gradients(model)
     assert not calls
     kernels.has_streams = lambda device: True
     torch.testing.assert_close(loss_and_gradients(model), expected)
-    assert bool(calls) != legacy
+    assert calls
     calls.clear()
 """
 

@@ -110,8 +110,7 @@ def test_good_options_are_returned_validated(tmp_path: Path) -> None:
         ),
         (
             '[optimizer]\nname = "plain"\nbetas = 3',
-            "job.toml:3: optimizer.betas: unknown key in `betas = 3`;"
-            " known here: clip, lr, matrices, name, outer_step, weight_decay",
+            "job.toml:3: optimizer.betas: unknown key in `betas = 3`; known here: clip, lr, name, weight_decay",
         ),
     ],
 )

@@ -84,8 +84,7 @@ def test_one_bit_adam_is_its_definition(n: int, codec: str) -> None:
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [2, 5])
 @pytest.mark.parametrize("codec", ["sign", "top-k/0.5", "none"])
-@pytest.mark.parametrize("before_freeze", ["gradients", "updates"])
-def test_zero_one_adam_is_its_definition(n: int, codec: str, before_freeze: str) -> None:
+def test_zero_one_adam_is_its_definition(n: int, codec: str) -> None:
     problem, steps = Problem(n, seed=n, equal_start=True), 13
     X = problem.starts()
     start, m, u, rates = X.copy(), np.zeros_like(X), np.zeros_like(X), 0.0
@@ -97,7 +96,7 @@ def test_zero_one_adam_is_its_definition(n: int, codec: str, before_freeze: str)
         G = grads(problem, t, X)
         if t in variance:
             v = B2 * v + (1 - B2) * G.mean(0) ** 2
-        if t < 6 and before_freeze == "gradients":
+        if t < 6:
             m = B1 * m + (1 - B1) * (G.mean(0) if t in variance else total(G) / n)
             start = X = X * (1 - LR * DECAY) - LR * m / (np.sqrt(v) + EPS)
             if t == 5:
@@ -113,7 +112,7 @@ def test_zero_one_adam_is_its_definition(n: int, codec: str, before_freeze: str)
         else:
             X = X * (1 - LR * DECAY) - LR * m / (np.sqrt(v) + EPS)
         want.append(X)
-    chosen = {"freeze": 6, "kappa": 2, "double_every": 3, "longest": 4, "before_freeze": before_freeze}
+    chosen = {"freeze": 6, "kappa": 2, "double_every": 3, "longest": 4}
     run = train(problem, zero_one(codec, chosen, steps=steps))
     assert_close(run.xs, want, 1e-11)
     for t in meetings:

@@ -33,17 +33,15 @@ def several_blocks(monkeypatch):
     monkeypatch.setattr(harness, "D", len(USED))
 
 
-def with_samples(samples, machines, flattens=False, all_weights=True):
-    """The parameter a is a hidden matrix."""
+def with_samples(samples, machines, has_matrix=False, all_weights=True):
+    """If it `has_matrix`, the parameter a is a hidden matrix."""
 
     def make(context):
         peers = context.world.peers
         own = samples[peers.index(context.world.me)]
-        context.blocks[-1].matrices = [(0, *SHAPES["a"])]
+        context.blocks[-1].matrices = [(0, *SHAPES["a"])] if has_matrix else []
         machine_of = dict(zip(peers, machines, strict=True))
-        return adaptive.strategy(
-            replace(context, batch=own, machines=machine_of, flattens=flattens, all_weights=all_weights)
-        )
+        return adaptive.strategy(replace(context, batch=own, machines=machine_of, all_weights=all_weights))
 
     return make
 
@@ -61,13 +59,13 @@ def whole_rows(cut):
     return rows[(rows[:, 0] >= cut.start) & (rows[:, -1] < cut.stop)] - cut.start
 
 
-def expected_parameters(problem, samples, machines, options, steps, flattens=False, all_weights=False):
-    """Every worker's parameters after each step of SGD. If it `flattens`, one owner must have all chunks."""
+def expected_parameters(problem, samples, machines, options, steps, has_matrix=False, all_weights=False):
+    """Every worker's parameters after each step of SGD. If it `has_matrix`, one owner must have all chunks."""
     x = np.zeros((problem.n, NUMEL))
     x[:, USED] = problem.starts()
     agreed = x[0].copy()
     velocity, residual, estimate = np.zeros((3, NUMEL))
-    lead = options.momentum if flattens else 0.0
+    lead = options.momentum
     weights = np.array(samples) / sum(samples)
     has_owners = options.hops == 2 and (len(set(machines)) > 2 or options.momentum)
     edges = [BLOCK * (-(-NUMEL // BLOCK) * k // options.period) for k in range(options.period + 1)]
@@ -85,13 +83,13 @@ def expected_parameters(problem, samples, machines, options, steps, flattens=Fal
             cut, sent = in_flight.pop(0)
             update = weights @ sent[:, cut]
             if has_owners:
-                tile = whole_rows(cut) if flattens else []
+                tile = whole_rows(cut) if has_matrix else []
                 if len(tile):
                     update[tile] = flattened(torch.from_numpy(update[tile])[None])[0].numpy()
                 velocity[cut] = options.momentum * velocity[cut] + update
                 wanted = update + options.momentum * velocity[cut] + residual[cut]
                 update = signs_of(wanted)
-                residual[cut] = (0.8 if flattens else 1.0) * (wanted - update)
+                residual[cut] = (0.8 if options.momentum else 1.0) * (wanted - update)
                 residual[cut][tile] *= 0.5 if all_weights else 0.0
             agreed[cut] += update
             x[:, cut] += update - sent[:, cut] - lead * estimate[cut]
@@ -146,9 +144,9 @@ def test_the_owner_flattens_the_mean_and_members_train_ahead(period, all_weights
     machines = (0, 1, 2, 2)
     problem = Problem(len(samples), equal_start=True)
     options = adaptive.Options(period=period, momentum=0.6, owners={"p0001": 1})
-    mixing = with_samples(samples, machines, flattens=True, all_weights=all_weights)
+    mixing = with_samples(samples, machines, has_matrix=True, all_weights=all_weights)
     trained = train(problem, Setting(mixing=mixing, options=options, steps=13, buckets=3, cluster=FAST))
-    expected = expected_parameters(problem, samples, machines, options, 13, flattens=True, all_weights=all_weights)
+    expected = expected_parameters(problem, samples, machines, options, 13, has_matrix=True, all_weights=all_weights)
     np.testing.assert_allclose(trained.xs[1:], expected, rtol=0, atol=1e-9)
     assert not np.allclose(expected, expected_parameters(problem, samples, machines, options, 13))
 
@@ -157,7 +155,7 @@ def test_the_owner_flattens_the_mean_and_members_train_ahead(period, all_weights
 def test_owners_that_share_a_matrix_keep_the_agreed_weights_equal(faults):
     def mixing(context):
         count = len(context.world.peers)
-        return with_samples([1] * count, range(count), flattens=True)(context)
+        return with_samples([1] * count, range(count), has_matrix=True)(context)
 
     options = adaptive.Options(period=1, momentum=0.6)
     setting = Setting(mixing=mixing, options=options, steps=9, buckets=3, cluster=FAST, simulation={"faults": faults})
@@ -189,14 +187,13 @@ def test_rounds_may_carry_nothing():
     assert (first.numpy() != problem.start(0)).all()
 
 
-@pytest.mark.parametrize("flattens", [False, True], ids=["plain", "flattened"])
-def test_the_momentum_of_an_owner_that_leaves_is_kept_by_the_others(flattens):
+def test_the_momentum_of_an_owner_that_leaves_is_kept_by_the_others():
     class Slope(Problem):
         def gradient(self, t, i, x):
             return self.terms(0, 0)[1] + self.terms(t, i)[1]
 
     def mixing(context):
-        made[context.world.me] = adaptive.strategy(replace(context, flattens=flattens))
+        made[context.world.me] = adaptive.strategy(context)
         return made[context.world.me]
 
     def velocity(owner, *faults):

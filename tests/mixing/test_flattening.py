@@ -1,7 +1,6 @@
 """The flattening of an owner's mean delta, against the singular value decomposition."""
 
 import random
-from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -133,11 +132,9 @@ def test_small_batches_get_tiles_that_cost_a_small_share_of_their_passes(tokens)
 
 
 def test_an_owners_steps_do_not_wait_for_its_outer_step():
-    def seconds(flattens):
-        def mixing(context):
-            return adaptive.strategy(replace(context, flattens=flattens))
-
-        setting = Setting(mixing=mixing, options=adaptive.Options(period=4, momentum=0.5), cluster=fast)
+    def seconds(momentum):
+        options = adaptive.Options(period=4, momentum=momentum)
+        setting = Setting(mixing=adaptive.strategy, options=options, cluster=fast)
         simulation = time_only(setting, n=3, steps=12, model=model)
         spans = simulation.traces["p0000"].spans
         passes = [span for span in spans if span.lane == "compute"]
@@ -145,7 +142,7 @@ def test_an_owners_steps_do_not_wait_for_its_outer_step():
 
     model = nn.Linear(192, 192, bias=False)
     fast = {"latency": 1e-6, "bandwidth": 1e12, "memory_bandwidth": 1e12}
-    plain_s, _ = seconds(flattens=False)
-    flattened_s, outer_s = seconds(flattens=True)
+    plain_s, _ = seconds(momentum=0.0)
+    flattened_s, outer_s = seconds(momentum=0.5)
     assert outer_s > plain_s / 12  # longer than a pass
     assert flattened_s == pytest.approx(plain_s, rel=0.01)

@@ -97,8 +97,6 @@ def test_nf4_codes_are_the_nearest_levels(dtype: torch.dtype) -> None:
     assert torch.equal(scales, blocks.abs().amax(1, keepdim=True).bfloat16())
     nearest = torch.bucketize(blocks / torch.where(scales > 0, scales, 1).float(), borders).to(torch.uint8)
     assert torch.equal(codes.view(torch.uint8), nearest[:, ::2] << 4 | nearest[:, 1::2])
-    legacy_codes = quantize.quantize(weight.to(dtype), "nf4", legacy=True)[0]
-    assert torch.equal(legacy_codes.view(torch.uint8), nearest[:, ::2] | nearest[:, 1::2] << 4)
 
 
 @pytest.mark.parametrize("kind", ["published", *HALF_A_STEP])

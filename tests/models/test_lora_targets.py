@@ -138,13 +138,12 @@ def test_roles_do_not_depend_on_the_names_of_classes() -> None:
 
 
 @pytest.mark.system
-@pytest.mark.parametrize(
-    ("family", "expected"),
-    [("qwen3_moe", {"experts", "base_layer"}), ("gpt_oss", set()), ("qwen3_5_moe_text", {"shared_expert_gate"})],
-)
-def test_stored_runs_keep_their_targets(family: str, expected: set[str]) -> None:
-    names = adapted(adapt(mixture(family), experts="legacy"))
-    assert {name for name in names if not name.endswith("_proj")} == expected
+@pytest.mark.parametrize("family", MIXTURES)
+@pytest.mark.filterwarnings("error::shoal.errors.Notice")
+def test_whole_paths_select_exactly_their_layers(family: str) -> None:
+    paths = lora.adapted_paths(adapt(mixture(family), routers=True, experts=True).get_base_model())
+    for targets in (paths[::2], paths[1::2]):
+        assert lora.adapted_paths(adapt(mixture(family), targets=targets).get_base_model()) == targets
 
 
 def test_a_target_that_matches_nothing_is_named() -> None:

@@ -59,7 +59,6 @@ def test_a_hidden_matrix_may_be_as_wide_as_the_vocabulary() -> None:
     division = divide(model)
     assert division.hidden == block_matrices(model, "blocks.")
     assert division.head == {"head.weight"}
-    assert divide(model, "by-width").hidden < division.hidden
 
 
 def test_gpt2_has_hidden_matrices_even_if_its_width_equals_its_positions() -> None:
@@ -67,8 +66,8 @@ def test_gpt2_has_hidden_matrices_even_if_its_width_equals_its_positions() -> No
     division = divide(model)
     assert division.hidden == block_matrices(model, "transformer.h.")
     assert division.outer_roles == {"transformer.wte.weight": "head", "transformer.wpe.weight": "embedding"}
-    assert describe(model, "by-place").startswith("Muon trains 8 hidden matrices with 6.14k parameters, and AdamW")
-    assert describe(model, "by-width").startswith("the model has no hidden matrices")
+    assert describe(model).startswith("Muon trains 8 hidden matrices with 6.14k parameters, and AdamW")
+    assert describe(nn.Linear(4, 2)).startswith("the model has no hidden matrices")
 
 
 def test_without_a_vocabulary_the_last_layer_is_the_head() -> None:

@@ -200,9 +200,7 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
         plain_float = not has_placeholders(job) or job.run.precision == "float64" or may_slice(job)
         if adapt.frozen != "float32" and not (adapt.frozen == "published" and plain_float):
             placeholders.narrow(model)  # only now: `peft` rounds new adapters to the dtype of their layers
-            if job.model.kernels == "legacy" and adapt.frozen != "published":
-                lora.round_to_base(model)
-            model = compact(model, adapt.frozen, legacy=job.model.kernels == "legacy")
+            model = compact(model, adapt.frozen)
     if job.model.local.wanted:
         _make_heads(job, corpus, model)
     fused = job.model.has_lean_kernels and not may_slice(job) and not kernels.are_plain()

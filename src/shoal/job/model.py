@@ -65,10 +65,10 @@ class Adapt(Table):
         description="Whether the routers of a mixture of experts get adapters too. Training them without a"
         " balancing loss can send all tokens to a few experts.",
     )
-    experts: bool | Literal["legacy"] = Field(
+    experts: bool = Field(
         default=False,
         description="Whether every routed expert gets adapters too, which multiplies the trained parameters and the"
-        ' traffic. "legacy" keeps the targets of a run from before 0.6.0, which differed by family.',
+        " traffic.",
     )
     frozen: Literal["published", "float32", "bfloat16", "int8", "nf4"] = Field(
         default="published",
@@ -193,10 +193,10 @@ class Model(Table):
         gt=0,
         description='For task = "dpo": how strongly the model is tied to the reference. Raise it if answers degrade.',
     )
-    kernels: Literal["lean", "fused", "plain", "legacy"] = Field(
+    kernels: Literal["lean", "fused", "plain"] = Field(
         default="lean",
         description='Operators of a pretrained model. "lean" uses fused ones that need less memory; "plain" uses the'
-        ' model\'s own; "legacy" also leaves experts unquantised, as runs stored by earlier versions require.'
+        " model's own."
         ' "fused" is for training all weights, also of a transformers model that a factory builds: it prefers speed to'
         " memory, keeps more activations in 16 bits, and starts from larger micro-batches of short windows.",
     )

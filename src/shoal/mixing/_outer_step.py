@@ -14,7 +14,7 @@ What the signs of an update miss is its owner's *residual*, which is added to th
 gradient in place, such as the embeddings of rare tokens. But it also delays the largest elements, so only a share of it
 is kept. The exact v and the residual last for one membership epoch.
 
-The *plain* step has d = mean, the whole residual, and no lead.
+Without momentum the step is *plain*: it has d = mean, the whole residual, and no lead.
 """
 
 from __future__ import annotations
@@ -49,10 +49,8 @@ class OuterStep:
     def __init__(self, context: Context, momentum: float, period: int) -> None:
         self._momentum = momentum
         self._device = context.world.device
-        self.flattens = context.flattens and momentum > 0
-        self._lead = momentum if self.flattens else 0.0
-        self._estimate_rate = 1 / (1 + momentum) if self.flattens else 1 - momentum
-        """Without a lead the estimate may lag, and then has less of the signs' noise."""
+        self.flattens = momentum > 0
+        self._estimate_rate = 1 / (1 + momentum)
         self._kept_in_tiles = KEPT_IN_TILES if context.all_weights else 0.0
         self._period = period
         self._side = longest_side(period * context.pass_flops)
@@ -76,15 +74,15 @@ class OuterStep:
     def progress(self, piece: FlatRange) -> Tensor:
         """This member's difference from the agreed weights, without its lead."""
         difference = piece.parameters_less(AGREED)
-        return difference.sub_(piece.read(VELOCITY), alpha=self._lead) if self._lead else difference
+        return difference.sub_(piece.read(VELOCITY), alpha=self._momentum) if self._momentum else difference
 
     def take(self, t: int, chunk: FlatRange, mean: Tensor) -> Tensor:
         """The rows of the owner's update in round `t`. `mean` is overwritten."""
         velocity = None
-        tiles = Tiles(chunk, self._side, self._period) if self.flattens and self._has_momentum(t) else None
-        if tiles is not None:
-            tiles.flatten(mean, self._device)
+        tiles = None
         if self._has_momentum(t):
+            tiles = Tiles(chunk, self._side, self._period)
+            tiles.flatten(mean, self._device)
             velocity = self._velocities[chunk.start].mul_(self._momentum).add_(mean)
             mean.add_(velocity, alpha=self._momentum)
         if (residual := self._residuals.pop(chunk.start, None)) is not None:
@@ -105,7 +103,7 @@ class OuterStep:
         velocity = piece.read(VELOCITY)
         change = (update - velocity).mul_(self._estimate_rate)
         piece.write(VELOCITY, velocity.add_(change))
-        return change.mul_(self._lead).add_(update)
+        return change.mul_(self._momentum).add_(update)
 
     def _has_momentum(self, t: int) -> bool:
         return self._momentum > 0 and t >= self.plain_until

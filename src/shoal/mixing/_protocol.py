@@ -106,7 +106,6 @@ class Context:
         batch: this worker's samples in a step.
         machines: worker → the number of its machine, where an elastic run knows it.
         loaded: this worker's model and data; None in the wrapper and in timing mode.
-        flattens: the job's ``optimizer.outer_step`` is "flattened".
         all_weights: the job trains those, and no adapter.
         pass_flops: the FLOPs of all workers' passes in a step, for each trained parameter.
     """
@@ -123,7 +122,6 @@ class Context:
     batch: int = 1
     machines: Mapping[Peer, int] = field(default_factory=dict[Peer, int])
     loaded: LoadedJob | None = None
-    flattens: bool = False
     pass_flops: float = math.inf
     all_weights: bool = False
 

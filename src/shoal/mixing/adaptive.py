@@ -33,7 +33,6 @@ Under momentum, `flatten` gives the owner's rows of each linear layer equal sing
 square (under Muon up to three times, for long periods). Of what the signs miss, 80 % is kept outside those rows. With
 all weights, 40 % is kept in them, and the delay is at most three steps. Members train at a + μ v, where the agreed
 weights will be when their deltas arrive, and measure those from there. They estimate v from the updates.
-``optimizer.outer_step = "plain"`` turns all of that off.
 
 What a member's signs miss stays in x_i - a, and is sent later. A member without samples only applies the updates. Each
 member keeps its own optimizer state. Adam divides by the gradient's magnitude, which has more noise on b_i samples than

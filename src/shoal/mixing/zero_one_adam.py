@@ -23,7 +23,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
-from typing import Literal
 
 import torch
 from pydantic import Field
@@ -57,10 +56,6 @@ class Options(BuiltInAdamOptions):
     )
     longest: int = Field(
         default=16, ge=1, description="Most steps between synchronisations; 1 synchronises at every step."
-    )
-    before_freeze: Literal["gradients", "updates"] = Field(
-        default="gradients",
-        description='What is averaged before the freeze: "gradients", as in DeepSpeed, or "updates", as in the paper.',
     )
 
 
@@ -102,11 +97,11 @@ class ZeroOneAdam(BuiltInAdam):
         options = options_of(context, Options)
         self.variance = StepSet(variance_steps(options.kappa, options.freeze))
         self.syncs = StepSet(sync_steps(options.freeze, options.double_every, options.longest))
-        self._gradient_steps = options.freeze if options.before_freeze == "gradients" else 0
+        self._freeze = options.freeze
 
     async def update(self, block: Block, t: int) -> None:
         scale = await self.gate.scale(block, t)
-        await (self._with_gradients if t < self._gradient_steps else self._with_updates)(block, scale, t)
+        await (self._with_gradients if t < self._freeze else self._with_updates)(block, scale, t)
 
     async def _with_gradients(self, block: Block, scale: float, t: int) -> None:
         exact = t in self.variance
@@ -123,17 +118,12 @@ class ZeroOneAdam(BuiltInAdam):
         m = self.update_momentum(block, mean)
         block.step(base=self.step_by(block, block.x.to(m.dtype), m, rate=block.lr, decay=block.lr), scale=0.0)
         state = block.mixing_state
-        state.pop(START, None)  # of a wrapper's checkpoint that was written under the paper's rule
-        if t + 1 == self._gradient_steps:  # from now on the residuals are those of updates
+        state.pop(START, None)  # out of date, if a loaded checkpoint has it
+        if t + 1 == self._freeze:  # from now on the residuals are those of updates
             for name in {WORKER_RESIDUAL, SERVER_RESIDUAL} & state.keys():
                 state[name].zero_()
 
     async def _with_updates(self, block: Block, scale: float, t: int) -> None:
-        if t in self.variance:
-            own = partial(_local_gradient, block, scale)
-            total = await self.world.run(own, self.work(block, "variance", vectors=2), timing=block.g)
-            await self.sum_exactly(block, total, t)
-            await self.world.run(partial(self._update_variance, block, total), self.work(block, "variance", vectors=3))
         if t not in self.syncs:
             await self.world.run(partial(self._local_step, block, scale), self.work(block))
             return
@@ -141,9 +131,6 @@ class ZeroOneAdam(BuiltInAdam):
         u = await self.world.run(gather, self.work(block, "momentum", vectors=6), timing=block.g)
         await self.mean_of(block, u, t, kind="momentum")
         await self.world.run(partial(self._synchronise, block, u), self.work(block))
-
-    def _update_variance(self, block: Block, total: Tensor) -> None:
-        self.update_variance(block, total / len(block.owners.peers))
 
     def _accumulate(self, block: Block, scale: float) -> Tensor:
         """Update m, add it to u, and return a copy of u."""

@@ -16,7 +16,6 @@ from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
 
 from shoal.models import upcasts
 from shoal.models.quantize import BLOCK as BLOCK
@@ -33,28 +32,25 @@ Kind = Literal["published", "bfloat16", "int8", "nf4"]
 HALVES = (torch.bfloat16, torch.float16)
 
 
-def compact(model: nn.Module, kind: Kind, *, legacy: bool = False) -> nn.Module:
+def compact(model: nn.Module, kind: Kind) -> nn.Module:
     """Store the frozen base matrices of `model` as `kind`, and everything else in float32.
 
     Args:
         kind: "published" keeps 16-bit weights as they are, with the same results as float32 copies.
-        legacy: match stored runs of earlier versions: experts and subclasses of ``nn.Linear`` stay in float32, and
-            ``torch.export`` traces the dequantisation.
     """
-    legacy = legacy and kind != "published"
-    kinds = _kinds(model, kind, legacy)
+    kinds = _kinds(model, kind)
     for tensor in (*model.parameters(), *model.buffers()):  # a checkpoint may have them in 16 bits
         if tensor.is_floating_point() and tensor not in kinds:
             _convert(tensor, torch.float32)
     made: dict[nn.Module, Matrix] = {}
     for module in list(model.modules()):
         own: dict[str, Kind] = {
-            name: kinds[weight] for name in _matrices(module, legacy) if (weight := getattr(module, name)) in kinds
+            name: kinds[weight] for name in _matrices(module) if (weight := getattr(module, name)) in kinds
         }
         if not own:
             continue
         if is_linear(module):
-            made[module] = Matrix(module, own["weight"], legacy=legacy)
+            made[module] = Matrix(module, own["weight"])
         elif type(module) is nn.Embedding or (isinstance(module, nn.Embedding) and kind != "published"):
             _store(module.weight, own["weight"])
             module.register_forward_hook(_upcast_output)
@@ -69,7 +65,7 @@ def compact(model: nn.Module, kind: Kind, *, legacy: bool = False) -> nn.Module:
     return model
 
 
-def _kinds(model: nn.Module, kind: Kind, legacy: bool) -> dict[Tensor, Kind]:
+def _kinds(model: nn.Module, kind: Kind) -> dict[Tensor, Kind]:
     """The storage format of each weight that is not kept in float32."""
     head: Any = getattr(model, "get_output_embeddings", lambda: None)()
     head = head.original_module if hasattr(head, "token_adapter") else head  # with trainable rows
@@ -77,10 +73,10 @@ def _kinds(model: nn.Module, kind: Kind, legacy: bool) -> dict[Tensor, Kind]:
     found: dict[Tensor, Kind] = {}
     wide, unquantised, users = set[Tensor](), set[Tensor](), set[Tensor]()
     for path, module in model.named_modules():
-        matrices = _matrices(module, legacy)
+        matrices = _matrices(module)
         for name, weight in module.named_parameters(recurse=False):
             if name not in matrices or not is_base_weight(weight):
-                wide.update([] if legacy else [weight])
+                wide.add(weight)
                 continue
             found[weight] = kind
             shared = weight in users
@@ -89,18 +85,16 @@ def _kinds(model: nn.Module, kind: Kind, legacy: bool) -> dict[Tensor, Kind]:
             users.add(weight)
             if kind == "published" and weight.dtype not in HALVES:
                 wide.add(weight)
-            if not legacy and path.replace(".base_layer", "").rpartition(".")[2] in read:
+            if path.replace(".base_layer", "").rpartition(".")[2] in read:
                 wide.update([weight] if kind == "published" or weight not in unquantised else [])
     half: Kind = "published" if kind == "published" else "bfloat16"
     return {weight: half if weight in unquantised else kind for weight in found if weight not in wide}
 
 
-def _matrices(module: nn.Module, legacy: bool) -> list[str]:
+def _matrices(module: nn.Module) -> list[str]:
     """Names of the module's weight matrices, embedding tables and expert stacks."""
     if is_linear(module) or isinstance(module, nn.Embedding):
         return ["weight"]
-    if legacy:
-        return []
     if isinstance(module, nn.Linear):  # a subclass that does not override forward may only hold weights for others
         return ["weight"] if type(module).forward is not nn.Linear.forward else []
     stacks = module.named_parameters(recurse=False) if "Experts" in type(module).__name__ else ()
@@ -124,25 +118,23 @@ class Matrix(nn.Module):
 
     Args:
         layer: the layer to replace; unusable afterwards.
-        legacy: see `compact`.
     """
 
-    def __init__(self, layer: Any, kind: Kind, *, legacy: bool = False) -> None:
+    def __init__(self, layer: Any, kind: Kind) -> None:
         super().__init__()
         self.kind: Kind = kind
-        self.transposed, self.shape, self.legacy = is_transposed(layer), layer.weight.shape, legacy
+        self.transposed, self.shape = is_transposed(layer), layer.weight.shape
         self.in_features, self.out_features = self.shape if self.transposed else self.shape[::-1]
         self.weight, self.bias = layer.weight, layer.bias
-        self.scale, self.levels = _store(self.weight, kind, legacy=legacy)
+        self.scale, self.levels = _store(self.weight, kind)
 
     def forward(self, x: Tensor) -> Tensor:
-        traced = self.legacy and torch.compiler.is_exporting()
-        product: Any = _Traced.apply(x, self) if traced else self.stored().T.times(x)
+        product = self.stored().T.times(x)
         return product if self.bias is None else product + self.bias.to(product.dtype)
 
     def stored(self) -> Stored:
         """The weight, [out, in]."""
-        levels = self.levels if self.legacy else _levels_needed(self.scale, self.levels)
+        levels = _levels_needed(self.scale, self.levels)
         return Stored(upcasts.operand(self.weight), self.scale, levels, tuple(self.shape), flipped=self.transposed)
 
     def whole(self, dtype: torch.dtype) -> Tensor:
@@ -169,24 +161,6 @@ def in_float16(weight: Tensor) -> Tensor:
         return weight
     largest = max(abs(float(end)) for end in weight.aminmax())
     return weight.to(torch.float16) if 2**-10 < largest < torch.finfo(torch.float16).max else weight
-
-
-class _Traced(torch.autograd.Function):
-    """The operators named in stored plans of earlier versions. ``torch.export`` traces them and derives gradients."""
-
-    shoal_exact = True
-
-    @staticmethod
-    def forward(ctx: Any, x: Tensor, matrix: Matrix) -> Tensor:
-        if matrix.scale is None:
-            weight = matrix.weight.to(x.dtype)
-        else:
-            if matrix.levels is None:
-                fractions = matrix.weight.to(x.dtype)
-            else:
-                fractions = F.embedding(matrix.weight.view(torch.uint8).int(), matrix.levels.to(x.dtype)).flatten(1)
-            weight = (fractions * matrix.scale.to(x.dtype)).view(-1)[: matrix.shape.numel()].view(matrix.shape)
-        return F.linear(x, weight.T if matrix.transposed else weight)
 
 
 class _Viewing(nn.Module):
@@ -250,19 +224,18 @@ def _adapts_parameter(module: nn.Module) -> bool:
     return type(module).__name__ == "ParamWrapper" and type(module).__module__.startswith("peft.")
 
 
-def _store(weight: Tensor, kind: Kind, *, legacy: bool = False) -> tuple[nn.Parameter | None, nn.Parameter | None]:
+def _store(weight: Tensor, kind: Kind) -> tuple[nn.Parameter | None, nn.Parameter | None]:
     """Convert `weight` in place. Returns its scales and its levels, where `kind` has them."""
     if kind in ("published", "bfloat16"):
         _convert(weight, weight.dtype if kind == "published" else torch.bfloat16)
         return None, None
     of_codes, of_scales = shapes(weight.numel(), kind)
-    encode = partial(quantize, kind=kind, legacy=legacy)
-    make_levels = partial(nf4_levels, legacy=legacy)
+    encode = partial(quantize, kind=kind)
     if placeholders.is_placeholder(weight):
         both = _Quantizing(weight.shoal_read, encode)  # type: ignore[attr-defined]
         _redefine(weight, of_codes, torch.int8, partial(both.take, 0))
         scale = placeholders.placeholder(of_scales, torch.bfloat16, partial(both.take, 1))
-        levels = placeholders.placeholder((256, 2), torch.float32, make_levels) if kind == "nf4" else None
+        levels = placeholders.placeholder((256, 2), torch.float32, nf4_levels) if kind == "nf4" else None
     else:
         if is_fake(weight):
             codes, scales = (
@@ -272,7 +245,7 @@ def _store(weight: Tensor, kind: Kind, *, legacy: bool = False) -> tuple[nn.Para
         else:
             codes, scales = encode(weight.data)
         weight.data, scale = codes, nn.Parameter(scales, requires_grad=False)
-        levels = nn.Parameter(make_levels(), requires_grad=False) if kind == "nf4" else None
+        levels = nn.Parameter(nf4_levels(), requires_grad=False) if kind == "nf4" else None
     for made in (scale, levels):
         if made is not None:
             mark_base_weight(made)

@@ -21,7 +21,7 @@ import torch
 from torch import nn
 
 from shoal.errors import UserError
-from shoal.models import adapter_files, heads, legacy_targets, vocabulary
+from shoal.models import adapter_files, heads, vocabulary
 from shoal.models.layer_roles import Role
 from shoal.models.lora_targets import Targets
 from shoal.utils import kernels
@@ -59,7 +59,7 @@ def adapt(
     freeze_a: bool,
     whole: Sequence[str] = (),
     routers: bool = False,
-    experts: bool | Literal["legacy"] = False,
+    experts: bool = False,
     spared: Sequence[str] = (),
     tokens: Sequence[int] = (),
     initial: Path | None = None,
@@ -70,8 +70,7 @@ def adapt(
         targets: as in `shoal.models.lora_targets`; None for ``all-linear``.
         freeze_a: keep A at its initial value.
         whole: paths of modules that are trained in full and saved with the adapter, such as a new head.
-        routers, experts: these parts of a mixture of experts get adapters too. "legacy" selects the targets of
-            `shoal.models.legacy_targets`.
+        routers, experts: these parts of a mixture of experts get adapters too.
         spared: paths of modules that get no new adapters.
         tokens: ids whose rows of the embedding and of the output head are trained and saved with the adapter.
         initial: the folder of a saved adapter to continue. It decides the rank and the targets.
@@ -86,16 +85,12 @@ def adapt(
         raise UserError("adapters need peft", key="model.adapt.name", value="lora", hint=hint) from error
     for parameter in model.parameters():
         mark_base_weight(parameter)
-    is_legacy = experts == "legacy" and initial is None
     layers = Targets(model, [*spared, *whole] if initial is None else whole)
     settings: dict[str, Any] = {"r": rank, "lora_alpha": alpha}
     if initial is not None:
         settings = adapter_files.settings(initial, model)
-    elif is_legacy:
-        settings |= legacy_targets.settings(model, targets, whole)
-        spared = [*spared, *([] if routers or targets else legacy_targets.router_paths(model))]
     else:
-        settings |= layers.settings(targets, routers=routers, experts=bool(experts), rank=rank, alpha=alpha)
+        settings |= layers.settings(targets, routers=routers, experts=experts, rank=rank, alpha=alpha)
         settings["ensure_weight_tying"] = _trains_tied_weight(model, whole)
     config = peft.LoraConfig(**settings)
     config.modules_to_save = list(dict.fromkeys([*(config.modules_to_save or ()), *whole])) or None
@@ -110,13 +105,11 @@ def adapt(
         why = str(error).strip().partition("\n")[0]
         raise UserError(why, key="model.adapt.targets", value=targets, hint=layers.hint()) from error
     config = adapted.active_peft_config
-    if is_legacy:
-        legacy_targets.remove_adapters(model, config, spared)
     vocabulary.prepare_rows(model)
     if initial is not None and not is_fake(torch.empty(0)):
         adapter_files.load_into(adapted, initial)
     paths = adapted_paths(model)
-    if experts != "legacy" and layers.has(Role.EXPERT):  # `peft` shortens a long list to names that experts have too
+    if layers.has(Role.EXPERT):  # `peft` shortens a long list to names that experts have too
         config.target_modules = layers.spelling(paths)["target_modules"]
     text = layers.describe(paths, rank=config.r, whole=config.modules_to_save or ())
     adapted.shoal_coverage = Coverage(text=text, has_experts=layers.has(Role.EXPERT))
@@ -142,15 +135,6 @@ def adapted_paths(model: nn.Module) -> list[str]:
             parameter = getattr(module, "parameter_name", None)
             paths.append(path.replace(".base_layer", "") + (f".{parameter}" if parameter else ""))
     return paths
-
-
-def round_to_base(model: nn.Module) -> None:
-    """Round new adapters to the dtype of their layers, as runs of earlier versions with compact weights began."""
-    layers: list[Any] = [module for module in model.modules() if hasattr(module, "lora_A")]
-    for layer in layers:
-        if isinstance(weight := getattr(layer.get_base_layer(), "weight", None), torch.Tensor):
-            for factor in layer.lora_A.parameters():
-                factor.data = factor.data.to(weight.dtype).to(factor.dtype)
 
 
 def _trains_tied_weight(model: Any, whole: Sequence[str]) -> bool:

@@ -38,11 +38,10 @@ def shapes(numel: int, kind: str) -> tuple[tuple[int, int], tuple[int, int]]:
     return (blocks, BLOCK if kind == "int8" else BLOCK // 2), (blocks, 1)
 
 
-def quantize(weight: Tensor, kind: str, *, legacy: bool = False) -> tuple[Tensor, Tensor]:
+def quantize(weight: Tensor, kind: str) -> tuple[Tensor, Tensor]:
     """The int8 codes and bfloat16 scales of `weight`, for `kind` "int8" or "nf4".
 
-    Args:
-        legacy: the low four bits of a byte come first. Otherwise the high ones do, as in bitsandbytes.
+    In a byte of nf4 codes, the high four bits come first, as in bitsandbytes.
     """
     of_codes, of_scales = shapes(weight.numel(), kind)
     codes, scales = weight.new_empty(of_codes, dtype=torch.int8), weight.new_empty(of_scales, dtype=torch.bfloat16)
@@ -56,14 +55,14 @@ def quantize(weight: Tensor, kind: str, *, legacy: bool = False) -> tuple[Tensor
         if kind == "int8":
             code.copy_(fractions.round_().clamp_(-_HIGHEST, _HIGHEST))
         else:
-            code.copy_(_packed(fractions.cpu(), legacy))
+            code.copy_(_packed(fractions.cpu()))
     return codes, scales
 
 
-def nf4_levels(*, legacy: bool = False) -> Tensor:
+def nf4_levels() -> Tensor:
     """The two values that each byte of nf4 codes stands for, [256, 2]."""
     byte = torch.arange(256)
-    return torch.tensor(_NF4)[torch.stack([byte & 15, byte >> 4] if legacy else [byte >> 4, byte & 15], 1)]
+    return torch.tensor(_NF4)[torch.stack([byte >> 4, byte & 15], 1)]
 
 
 def dequantize(
@@ -91,7 +90,7 @@ def dequantize(
     return fractions.mul_(scales.to(dtype))
 
 
-def _packed(fractions: Tensor, legacy: bool) -> Tensor:
+def _packed(fractions: Tensor) -> Tensor:
     """The index of the nearest nf4 level of each float32, two to a byte.
 
     A binary search for each weight is slow. The leading bits decide all but a few of them, by a table.
@@ -102,7 +101,7 @@ def _packed(fractions: Tensor, legacy: bool) -> Tensor:
     undecided = torch.from_numpy(np.flatnonzero(nearest.numpy() == _UNDECIDED))
     nearest[undecided] = _nearest(flat[undecided])
     pairs = nearest.view(torch.int16)
-    return (pairs | pairs >> 4 if legacy else pairs << 4 | pairs >> 8).to(torch.int8).view(len(fractions), -1)
+    return (pairs << 4 | pairs >> 8).to(torch.int8).view(len(fractions), -1)
 
 
 def _nearest(fractions: Tensor) -> Tensor:

@@ -192,9 +192,9 @@ class Task:
         """Prepare `model` for its adapter, and return the paths of the modules that train in full beside it."""
         if self.classifies:
             heads.freeze_statistics(model)
-        fresh = self.job.model.fresh if self.job.model.kernels != "legacy" else None  # earlier versions froze them
+        fresh = self.job.model.fresh or ()
         named = self.job.model.adapt.modules_to_save or ()
-        return heads.trained_whole(model, classifier=self.classifies, fresh=fresh or (), named=named)
+        return heads.trained_whole(model, classifier=self.classifies, fresh=fresh, named=named)
 
     def learning_rate(self, width: int | None, *, adapter: bool) -> tuple[float, str]:
         """The peak learning rate that ``shoal finetune`` chooses for a model of this hidden size, and the reason."""

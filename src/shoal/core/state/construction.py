@@ -10,7 +10,7 @@ from torch import nn
 
 from shoal.core.plan import BlockSpec
 from shoal.core.state.block import UPDATE_BYTES_PER_ELEMENT, Block
-from shoal.core.state.matrices import Rule, divide
+from shoal.core.state.matrices import divide
 from shoal.core.state.sharing import refuse_shared
 from shoal.core.state.storage import Home
 from shoal.core.world import Owners
@@ -25,7 +25,6 @@ def make_blocks(
     *,
     update_bytes_per_element: float = UPDATE_BYTES_PER_ELEMENT,
     home: Callable[[BlockSpec], Home | None] = lambda spec: None,
-    matrices: Rule = "by-place",
 ) -> list[Block]:
     """Move the trainable parameters of `model` into buckets, one per spec, in that order.
 
@@ -36,7 +35,6 @@ def make_blocks(
         owners: the same for all buckets, or a mapping from ``BlockSpec.owners``.
         optimizer: ``optimizer(flat, decay)`` builds a bucket's optimizer, with weight decay if `decay`.
         home: gives each bucket's `Home`.
-        matrices: the value of ``optimizer.matrices``.
 
     Raises:
         UserError: the specs do not cover the trainable parameters exactly once, or differ from them; or another tensor
@@ -52,7 +50,7 @@ def make_blocks(
         if name not in named:
             raise UserError("no bucket holds parameter", value=name, hint="make the plan from this model")
     refuse_shared(model, trainable, key="model.factory")
-    division = divide(model, matrices)
+    division = divide(model)
     roles = division.outer_roles
     return [
         Block(

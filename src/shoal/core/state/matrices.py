@@ -6,7 +6,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any
 
 from torch import Tensor, nn
 from torch.nn.utils.parametrize import is_parametrized
@@ -15,8 +15,6 @@ from shoal.core.graph.layers import repeated
 from shoal.utils.text import count
 
 LAYERS = nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d
-Rule = Literal["by-place", "by-width"]
-"""The values of ``optimizer.matrices``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,30 +33,20 @@ class Division:
         return dict.fromkeys(self.embeddings, "embedding") | dict.fromkeys(self.head, "head")
 
 
-def divide(model: nn.Module, rule: Rule = "by-place") -> Division:
-    """The roles of the weights that `model` holds. A pipeline stage gets the same roles as the whole model.
-
-    Args:
-        rule: "by-width" takes every layer that is as wide as an embedding is long for a head, and does not know the
-            ``Conv1D`` of transformers. Stored runs depend on it.
-    """
+def divide(model: nn.Module) -> Division:
+    """The roles of the weights that `model` holds. A pipeline stage gets the same roles as the whole model."""
     tables = [module for module in model.modules() if isinstance(module, nn.Embedding)]
     vocabularies = {table.num_embeddings for table in tables}
-    if rule == "by-width":
-        layers = [module for module in model.modules() if isinstance(module, LAYERS)]
-        heads = [layer for layer in layers if (weight := _weight(layer)) is not None and len(weight) in vocabularies]
-    else:
-        layers = [module for module in model.modules() if _is_layer(module)]
-        heads = _heads(model, layers, vocabularies)
-    head = _names(model, heads)
+    layers = [module for module in model.modules() if _is_layer(module)]
+    head = _names(model, _heads(model, layers, vocabularies))
     embeddings = _names(model, tables) - head
     hidden = _names(model, layers) - head - embeddings
     return Division(hidden=hidden, embeddings=embeddings, head=head, tied=head & _names(model, tables))
 
 
-def describe(model: nn.Module, rule: Rule = "by-place") -> str:
+def describe(model: nn.Module) -> str:
     """One line that says which of the trainable parameters Muon trains."""
-    division = divide(model, rule)
+    division = divide(model)
     sizes = {name: p.numel() for name, p in model.named_parameters() if p.requires_grad}
     matrices = [size for name, size in sizes.items() if name in division.hidden]
     if not matrices:

@@ -83,16 +83,6 @@ class Optim(StrategyTable):
         examples=[1.0],
         description="Clip gradients to this global norm. Set it if the loss spikes at single steps.",
     )
-    matrices: Literal["by-place", "by-width"] = Field(
-        default="by-place",
-        description='How "muon" tells the head from the hidden matrices. Runs of Shoal 0.5 and earlier keep "by-width",'
-        " which leaves some hidden matrices to AdamW.",
-    )
-    outer_step: Literal["flattened", "plain"] = Field(
-        default="flattened",
-        description='Of streamed deltas with momentum. "flattened" evens out the singular values of the mean delta, and'
-        ' members train ahead of the agreed weights. Runs of Shoal 0.5 and earlier keep "plain", which does neither.',
-    )
 
 
 class Schedule(Table):

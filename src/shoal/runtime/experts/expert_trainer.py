@@ -72,9 +72,7 @@ class ExpertExecutor(Executor):
         if before is None:
             blocks = [block for block in local.blocks if self.plan.expert_of(block.spec) is not None]
             model = None if local.loaded is None else local.loaded.model
-            experts = LocalExperts(
-                self.plan, blocks, model, partial(make_optimizer, self.job), self.job.optimizer.matrices
-            )
+            experts = LocalExperts(self.plan, blocks, model, partial(make_optimizer, self.job))
         else:
             experts = expert_trainer(before).local_experts
         return ExpertTrainer(self.world, self.plan, pipeline, local_experts=experts, **components)

@@ -14,7 +14,7 @@ from torch import nn
 
 from shoal.core.plan import BlockSpec, Plan
 from shoal.core.state import Block, transfer
-from shoal.core.state.matrices import Rule, divide
+from shoal.core.state.matrices import divide
 from shoal.core.state.packing import Packed, pack, unpack
 from shoal.core.world import Owners
 from shoal.runtime.experts import Expert
@@ -49,14 +49,10 @@ class LocalExperts:
         plan: the run's initial plan, whose buckets define the experts.
         blocks: the buckets of the local experts.
         model: None in timing mode.
-        matrices: the value of ``optimizer.matrices``.
     """
 
-    def __init__(
-        self, plan: Plan, blocks: Sequence[Block], model: nn.Module | None, optimizer: Optimizer, matrices: Rule
-    ) -> None:
+    def __init__(self, plan: Plan, blocks: Sequence[Block], model: nn.Module | None, optimizer: Optimizer) -> None:
         self._plan = plan
-        self._matrices: Rule = matrices
         self._model = model
         self._optimizer = optimizer
         names = dict.fromkeys(name for block in blocks if (name := plan.expert_of(block.spec)) is not None)
@@ -145,7 +141,7 @@ class LocalExperts:
             parameters,
             lambda flat: self._optimizer(flat, spec.decay),
             update_bytes_per_element=self._plan.costs.update_bytes_per_element,
-            hidden=divide(self._model, self._matrices).hidden,
+            hidden=divide(self._model).hidden,
         )
 
 

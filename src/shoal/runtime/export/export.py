@@ -300,8 +300,7 @@ def _origin(job: Job) -> tuple[str, str | None] | None:
 
 def _unquantised(job: Job) -> Job:
     """An adapter is merged into the base weights as they were published."""
-    kernels = "legacy" if job.model.kernels == "legacy" else "plain"  # under "legacy" an adapter has no fresh modules
-    return job.with_values({"model.adapt.frozen": "float32", "model.kernels": kernels})
+    return job.with_values({"model.adapt.frozen": "float32", "model.kernels": "plain"})
 
 
 def trained(job: Job, saved: Found, peers: tuple[Peer, ...]) -> LoadedJob:

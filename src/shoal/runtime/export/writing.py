@@ -117,8 +117,7 @@ def _write_transformers(
     job: Job, model: Any, out: Path, metadata: Mapping[str, str], dtype: torch.dtype | None
 ) -> None:
     sources = {} if job.model.pretrained is None else hugging_face.sources_in(published.model_folder(job))
-    exact = job.run.precision == "float64" or job.model.kernels == "legacy"  # earlier versions wrote float32
-    like = sources if dtype is None and not exact else {}
+    like = sources if dtype is None and job.run.precision != "float64" else {}
     unbuilt = _unbuilt_tensors(job, model, sources)
     saving.save_transformers(model, out, metadata, dtype=dtype, like=like, unbuilt=unbuilt)
     configuration.keep_spelling(job, out, type(model.config))

@@ -407,8 +407,7 @@ class Training:
         if self.parts.loaded is None:
             return ""
         model = self.parts.loaded.model
-        is_legacy = self.job.model.kernels == "legacy"  # the recorded digests of earlier versions cover frozen weights
-        tensors = [*(p for p in model.parameters() if is_legacy or not is_base_weight(p)), *model.buffers()]
+        tensors = [*(p for p in model.parameters() if not is_base_weight(p)), *model.buffers()]
         digest = await self.world.run(partial(loading.digest_of, tensors), Work("digest", lane="update", slow=True))
         self.world.event("digest", step=done, digest=digest)
         return digest

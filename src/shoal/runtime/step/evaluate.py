@@ -60,8 +60,7 @@ async def _summed_loss(
 ) -> tuple[float, float]:
     world = pipeline.world
     send = Sending(world, None)
-    lends_again = pipeline.job.plan.execution == "graph" and wire is None  # older runs keep their traffic
-    lent = None if lends_again else dict[str, Tensor]()
+    lent: dict[str, Tensor] = {}
     overlaps = wire is not None and pipeline.devices.count(world.me) > 1
     results: list[tuple[Number, Number] | None] = []
     running = deque[Task[tuple[Number, Number] | None]]()

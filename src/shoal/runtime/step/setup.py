@@ -237,7 +237,6 @@ class Executor:
             optimizer,
             update_bytes_per_element=cost,
             home=offload.home,
-            matrices=job.optimizer.matrices,
         )
         if (compiled := compiled_blocks(self.world, job, self.plan, loaded, self.note)) is not None:
             loaded = replace(loaded, compiled=compiled.applied)
@@ -329,7 +328,6 @@ def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate,
             batch=plan.route_of(world.me).share,
             machines=plan.island if world.open else {},  # adaptive sends one update per machine
             loaded=loaded,
-            flattens=job.optimizer.outer_step == "flattened",
             pass_flops=_pass_flops(plan),
             all_weights=trains_all_weights(job),
         )

@@ -234,9 +234,8 @@ class Trainer:
             if job.optimizer.name in DECOUPLED_OPTIMIZERS:
                 given["weight_decay"] = job.optimizer.weight_decay if block.spec.decay else 0.0
             momentum = adaptive.momentum_of(mixing_of(self.mixing, block))
-            is_flattened = momentum and job.optimizer.outer_step == "flattened"
-            block.group().update(inner_options(given, momentum, parts if is_flattened else 1))
-            if is_flattened and not block.spec.decay:
+            block.group().update(inner_options(given, momentum, parts if momentum else 1))
+            if momentum and not block.spec.decay:
                 self._lr_factors[block] = vector_lr_factor(given, parts)
 
     def _micro_batches(self, t: int) -> list[Sequence[int]]:
