@@ -119,7 +119,7 @@ def test_each_device_gets_the_rows_that_fit_it_unless_the_job_sets_micro(small: 
     assert all(plan.planned_bytes(device.name) <= device.memory_bytes for device in cluster.devices)
     assert plan.shares == {"host": 4, "friend-1": 4}
     assert Plan.from_json(plan.to_json()) == plan
-    assert "row_tokens" not in planning.fit(job.with_values({"batch.micro": 1}), cluster).plan.to_json()
+    assert not planning.fit(job.with_values({"batch.micro": 1}), cluster).plan.planned_rows
 
 
 def test_a_member_plans_rows_for_its_own_memory(small: tuple[Path, float, float]) -> None:

@@ -60,11 +60,12 @@ def replay(
 ) -> None:
     """Replay a run in simulation, with its recorded message order, and check that every loss is bitwise identical.
 
-    Works on runs that failed or were killed, up to the last logged step.
+    Works on runs that failed or were killed, up to the last logged step. Another version of Shoal than the run's may
+    compute other bits.
     """
     from shoal.analysis.report import Live, Progress
     from shoal.runtime.preparation.prepare import read
-    from shoal.runtime.processes.logs import last_session, read_events
+    from shoal.runtime.processes.logs import last_session, last_versions, read_events
     from shoal.runtime.processes.messages import failure
     from shoal.runtime.worker import RunFolder
     from shoal.simulation.jobs import Recording
@@ -80,6 +81,7 @@ def replay(
         plan=prepared.plan,
         events=last_session(logs),
         folder=prepared.folder,
+        versions=last_versions(logs),
     )
     progress, console = Progress(), Console()
     shown = Live(progress, console) if console.is_terminal and not as_json else contextlib.nullcontext()

@@ -121,7 +121,7 @@ class OutlinedCorpus(Corpus):
 
 
 def record_in(inputs: Path | None) -> Record | None:
-    """None for a run of an earlier version, or if the record is damaged."""
+    """None if the record is missing or damaged."""
     if inputs is not None:
         with suppress(OSError, ValueError):
             return Record.model_validate_json((inputs / RECORD).read_bytes())
@@ -207,7 +207,7 @@ def reads_copy(job: Job) -> bool:
 
 
 def has_adapted_copy(job: Job) -> bool:
-    """Whether the job's run has a copy of its data from an earlier version, which stands for its files."""
+    """Whether the job's run has a copy of its data that was made under other rules, and stands for its files."""
     record = record_in(job.inputs)
     return record is not None and record.earlier_digest is not None and copy_of(job) is not None
 

@@ -424,36 +424,19 @@ class Plan:
 
     def digest(self) -> str:
         """A hash that peers compare before their first exchange. It excludes measured memory, `own` settings and
-        the `reference`, which may differ, and `Costs.nf4_weights`, which earlier plans lack."""
+        the `reference`, which may differ."""
         return self._digest
 
     @cached_property  # a plan grows with its workers, and each simulated worker asks for it
     def _digest(self) -> str:
         shared = self.with_memory_settings() if self.own else self
-        costs = replace(self.costs, memory_bytes=0.0, smaller={}, nf4_weights=0)
+        costs = replace(self.costs, memory_bytes=0.0, smaller={})
         same = replace(shared, costs=costs, reference=None)
         return hashlib.sha256(same.to_json().encode()).hexdigest()[:16]
 
     def to_json(self) -> str:
         raw = asdict(replace(self, prediction=None))
         raw["prediction"] = self.prediction and self.prediction.to_dict()
-        for segment in (segment for route in raw["routes"] for segment in route["segments"]):
-            if segment["span"] is None:  # omitting defaults keeps the digests of older plans
-                del segment["span"]
-            for key in ("kept_bytes", "upcast_bytes", "row_tokens"):
-                if not segment[key]:
-                    del segment[key]
-            if segment["work"] is not None and segment["work"]["recomputed"] == 1.0:
-                del segment["work"]["recomputed"]
-        for block in raw["blocks"]:
-            if block["head"] is None:
-                del block["head"]
-        for key in ("smaller", "nf4_weights"):
-            if not raw["costs"][key]:
-                del raw["costs"][key]
-        for key in ("own", "reference"):
-            if not raw[key]:
-                del raw[key]
         return json.dumps(raw, indent=1, sort_keys=True)
 
     @classmethod

@@ -216,7 +216,7 @@ class DecentralizedDataParallel(ddp_interface.Unsupported, nn.Module):
         return self._island.model.load_state_dict(state_dict, strict)
 
     def _add_missing_prefix(self, state_dict: dict[str, Any], prefix: str, *args: Any) -> None:
-        """Called when an enclosing module loads. Earlier releases saved its keys without ``module.``."""
+        """Called when an enclosing module loads. As in `load_state_dict`, its keys may lack ``module.``."""
         keys = [key.removeprefix(prefix) for key in state_dict if key.startswith(prefix)]
         if not self._has_prefix(keys):
             path = "module." if self.module is self._island.model else "module.module."

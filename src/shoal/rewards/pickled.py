@@ -24,7 +24,7 @@ _PICKLED = """
 globals().update(pickle.loads(base64.b64decode(_PICKLED)))
 '''
 _WRITER = re.compile(r"this file and Python 3\.(\d+)|python3(\d+)\w*\.zip")
-"""Before 0.7.0, only the archive of the standard library in the module's path showed the version."""
+"""A module names its Python, or shows it by the archive of the standard library in its path."""
 
 
 def module_text(pickled: bytes) -> str:

@@ -20,7 +20,7 @@ from transport.peering.test_admission import CHARTER, door, host, invitation
 @pytest.mark.parametrize(
     ("fields", "theirs", "remedy"),
     [
-        ({}, "an older Shoal", "that machine needs an update"),  # the greeting of 0.4.0 and before
+        ({}, "another version of Shoal", "that machine needs an update"),
         ({"protocol": 99, "version": "9.0.0"}, "shoal 9.0.0 (protocol 99)", "the run's machines need an update"),
     ],
 )

@@ -60,7 +60,7 @@ def test_the_first_rank_checks_the_others_before_it_gives_them_the_job(monkeypat
     store = HashStore()
     store.set("protocol/1", str(shoal.PROTOCOL))
     torchrun.check_protocols(store, 2)
-    with pytest.raises(UserError, match=r"rank 2 names no protocol version, like Shoal 0\.1\.0; rank 0 uses"):
+    with pytest.raises(UserError, match=r"rank 2 names no protocol version; rank 0 uses"):
         torchrun.check_protocols(store, 3)
     store.set("protocol/2", "99")
     with pytest.raises(UserError, match="rank 2 uses protocol version 99"):

@@ -28,7 +28,7 @@ class Account:
 
 
 def account_of(logs: Logs) -> Account | None:
-    """Of the first local worker; None if its log has no interludes, as those of earlier versions."""
+    """Of the first local worker; None if its log has no interludes."""
     peer = logs.peers[0]
     seconds = _seconds(logs.events[peer])
     return Account(peer, seconds) if seconds else None

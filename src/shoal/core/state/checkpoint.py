@@ -31,6 +31,7 @@ from torch import Tensor
 from shoal.core.state import best
 from shoal.core.world import Peer
 from shoal.errors import UserError
+from shoal.job import migrations
 from shoal.models import weight_files
 from shoal.utils.files import write_whole, writing
 from shoal.utils.system import rename, sync
@@ -322,7 +323,7 @@ def find(folder: Path, step: int) -> Found:
         shards = {peer: ShardInfo(**info) for peer, info in raw["shards"].items()}
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise DamagedError(f"the manifest cannot be read ({type(error).__name__})", file=str(file)) from error
-    return Found(path=path, step=step, shards=shards, meta=raw["meta"])
+    return Found(path=path, step=step, shards=shards, meta=migrations.manifest_meta(raw["meta"], path))
 
 
 def read_shard(found: Found, peer: Peer) -> Shard:
@@ -333,7 +334,12 @@ def read_shard(found: Found, peer: Peer) -> Shard:
     """
     with safetensors.safe_open(shard_file(found, peer), framework="pt") as file:
         texts, tensors = file.metadata(), {key: file.get_tensor(key) for key in file.keys()}  # noqa: SIM118
-    return Shard(tensors=tensors, scalars=json.loads(texts["scalars"]), meta=json.loads(texts["meta"]))
+    meta = json.loads(texts["meta"])
+    return Shard(
+        tensors=migrations.shard_tensors(tensors, meta),
+        scalars=json.loads(texts["scalars"]),
+        meta=migrations.shard_meta(meta, found.path),
+    )
 
 
 def shard_file(found: Found, peer: Peer) -> Path:

@@ -1,4 +1,4 @@
-"""Adapts the index of a run that an earlier version has begun to the way in which its files are read now.
+"""Adapts a run's index, whose files were read under other rules, to the way in which they are read now.
 
 Shards and blocks keep their places, so the run goes on at about the same point of its order. The held-out text stays
 held out, and no further file enters the corpus.

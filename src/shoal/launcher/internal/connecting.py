@@ -128,7 +128,9 @@ class VersionWatch:
 
 
 def _mismatch_text(mismatch: Mismatch) -> str:
-    theirs = f"shoal {mismatch.version} (protocol {mismatch.protocol})" if mismatch.protocol else "an older Shoal"
+    theirs = (
+        f"shoal {mismatch.version} (protocol {mismatch.protocol})" if mismatch.protocol else "another version of Shoal"
+    )
     remedy = "that machine needs an update"
     if mismatch.protocol > shoal.PROTOCOL:
         remedy = "the run's machines need an update, and can then resume"

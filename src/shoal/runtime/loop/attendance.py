@@ -92,7 +92,7 @@ class Attendance:
             self.add_results(other.complete_at, other.complete)
 
     def restore(self, meta: Mapping[str, Any]) -> None:
-        """Merge the record in `meta`. Earlier releases stored none."""
+        """Merge the record in `meta`, if it has one."""
         with suppress(ValidationError):
             self.merge(_ATTENDANCE.validate_python(meta.get(KEY, {})))
 

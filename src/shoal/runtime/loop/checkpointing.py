@@ -24,6 +24,7 @@ from shoal.core.state.best import Best, as_meta, in_meta
 from shoal.core.world import Peer, Tag, Task, Work, World
 from shoal.errors import BadMessage
 from shoal.job import Job
+from shoal.job.migrations import OTHER_TOKENS
 from shoal.mixing import mixing_of
 from shoal.runtime.loop.resume_checks import manifest_meta, refuse_other_base, refuse_other_job, trained_by
 from shoal.runtime.step.setup import Parts
@@ -98,8 +99,10 @@ class Saver:
         """Warnings for a user who resumes from the checkpoint of `step`."""
         notes = [f"skipped {why}" for why in checkpoint.damages(self._folder, after=step)]
         record = inputs.record_in(self._job.inputs)
-        known = (self._corpus, record and record.earlier_digest)  # the launcher has described the second
-        if checkpoint.find(self._folder, step).meta.get("corpus", self._corpus) not in known:
+        meta = checkpoint.find(self._folder, step).meta
+        corpus = meta.get("corpus", self._corpus)
+        is_described = meta.get(OTHER_TOKENS) or (record and corpus == record.earlier_digest)  # by the launcher
+        if corpus != self._corpus and not is_described:
             notes.append("the data has changed since that checkpoint: the run continues with the current data")
         return notes
 

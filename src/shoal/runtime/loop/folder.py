@@ -84,7 +84,7 @@ class RunFolder:
             if not ours:
                 hint = "wait for it to end, or start another run without --resume"
                 raise UserError("this run is already in progress", file=str(self.root), hint=hint)
-            with suppress(OSError):  # a run of an earlier version, which may be read-only
+            with suppress(OSError):  # the folder may be read-only
                 make_untracked(self.root)
             yield
 

@@ -97,7 +97,7 @@ def _irreplaceable(folder: RunFolder) -> list[str]:
         downloads = _DOWNLOAD.findall(folder.job.read_text(encoding="utf-8", errors="replace"))
     except OSError:
         return []
-    if inputs.record_in(folder.inputs) is None:  # earlier versions kept no copies
+    if inputs.record_in(folder.inputs) is None:  # the run has no copies
         return downloads
     kept = [name for name in downloads if not _can_be_restored(cache.cache_folder() / name, folder)]
     return kept + _received_shards(folder)

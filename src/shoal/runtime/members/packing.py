@@ -102,7 +102,7 @@ def pack(prepared: Prepared, folder: Path) -> None:
 
 
 def renew(prepared: Prepared, folder: Path) -> None:
-    """Update what a returning member serves from `folder`, which may have moved or be of an earlier version.
+    """Update what a returning member serves from `folder`, which may have moved or be of another protocol.
 
     Raises:
         UserError: the job's model or data cannot be read, or torch has changed to a release that does not suit.

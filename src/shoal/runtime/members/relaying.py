@@ -100,8 +100,7 @@ class RelayServer:
         self._me = peer_name(label, self._key)
         self._issuer = RunCredentials(hmac.digest(secret, b"shoal relay", "sha256"))
         self._main = self._admission(network)
-        earlier = [] if network.joined else [network.charter]  # signed the lines of earlier versions
-        self._relay = Relay(self._main, [self._issuer, *earlier], self._register)
+        self._relay = Relay(self._main, self._issuer, self._register)
         options = links(network.reach, 0)
         if limit is not None:
             options["upload_limit"] = UploadLimit(limit)

@@ -15,11 +15,7 @@ from shoal.runtime.roster.time_breakdown import Spent
 from shoal.utils.intervals import Interval, common, length, union
 from shoal.utils.trace import Span
 
-FORMER = ("shard-written", "replica-piece")
-"""Kinds that only the runs of earlier versions contain."""
-BACKGROUND = frozenset(
-    {AFTER, ASK, AT, WHEN, WHOLE, HEADER, STORED, NOTICE, "metric", "eval", *kinds_of(SHARD), *FORMER}
-)
+BACKGROUND = frozenset({AFTER, ASK, AT, WHEN, WHOLE, HEADER, STORED, NOTICE, "metric", "eval", *kinds_of(SHARD)})
 """Kinds of messages that run in the background and never delay training; one waits from the start of the run to its
 end. Their bytes count, their time does not."""
 

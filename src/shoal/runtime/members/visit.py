@@ -255,7 +255,7 @@ class GuestConnection:
             if refusal := next(filter(None, map(self._links.told, self._lobby.addresses)), None):
                 raise UserError(refusal, key=self._key)
             if self._to_relay and NOT_ADMITTED in map(self._links.trouble, self._lobby.addresses):
-                hint = "update Shoal there: before 0.2.0 a relay served only one run"
+                hint = "check that it has the same version of Shoal"
                 raise UserError("the relay does not accept this run", key=self._key, hint=hint)
             if asyncio.get_running_loop().time() > self._end:
                 raise self._unreachable()

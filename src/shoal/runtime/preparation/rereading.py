@@ -1,8 +1,8 @@
-"""Brings the data of a run that an earlier version has begun in line with how files are listed and read now.
+"""Adapts a resumed run whose data was listed, read or tokenised under other rules, and says what differs for it.
 
-This happens once, when the run is first resumed. The run goes on with its own token file or index, less what is now
-left out, so that its held-out text stays held out. Only a hosted run also loses held-out text, if that is from a file
-which its members must not get. A run without such a copy, as with private data, reads its files anew anyway.
+This happens once. The run goes on with its own token file or index, less what is now left out, so that its held-out
+text stays held out. Only a hosted run also loses held-out text, if that is from a file which its members must not get.
+A run without such a copy, as with private data, reads its files anew.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 
 from shoal.core import inputs, loading
 from shoal.core.inputs import Record
-from shoal.core.state.checkpoint import committed
+from shoal.core.state import checkpoint
 from shoal.data import token_filter, tokens
 from shoal.data.accounting import escaped
 from shoal.data.listing import list_files
@@ -28,7 +28,7 @@ from shoal.data.tasks import ImageCorpus, SequenceCorpus
 from shoal.data.text import TextCorpus
 from shoal.data.tokenizer import load_tokenizer
 from shoal.errors import Notice, UserError
-from shoal.job import Job, published
+from shoal.job import Job, migrations, published
 from shoal.job.paths import absolute
 from shoal.runtime.preparation import relocation
 from shoal.runtime.worker import RunFolder
@@ -50,31 +50,52 @@ class _Files:
 
 
 def update(job: Job, folder: RunFolder) -> None:
-    """Revise the inputs of the run in `folder`, whose stored job is `job`, unless they are read as they would be now.
+    """Bring the run in `folder`, whose stored job is `job`, in line with today's rules. Call this before that job is
+    written again.
 
     Warns:
-        Notice: the run's data has changed.
+        Notice: says what now differs for the run, if anything does.
 
     Raises:
         UserError: the run is in progress, or cannot go on with its files.
     """
+    changes = migrations.differences(folder.job)
+    if not relocation.has_received_data(job):
+        with warnings.catch_warnings(action="ignore", category=Notice):
+            changes += _compare_tokens(job, folder) if inputs.copy_of(job) is None else _revise_copy(job, folder)
+    if changes:
+        warnings.warn(escaped(f"another version of Shoal began this run: {'; '.join(changes)}"), Notice, stacklevel=2)
+
+
+def _compare_tokens(job: Job, folder: RunFolder) -> list[str]:
+    """Returns a phrase if a run without a copy of its data gets other tokens than its checkpoint has had."""
+    if job.data.files and migrations.has_other_tokens(folder.job):
+        with suppress(UserError):  # whoever reads the checkpoint or the data next reports it
+            saved = checkpoint.newest(folder.checkpoints)
+            if saved is not None and saved.meta.get("corpus") != loading.load_corpus(job).digest():
+                return ["its data is tokenised again by today's rules, so its losses may shift"]
+    return []
+
+
+def _revise_copy(job: Job, folder: RunFolder) -> list[str]:
+    """Adapt the run's copy of its data, unless that conforms to `inputs.READING`. Returns a phrase for each change."""
     record = inputs.record_in(folder.inputs)
-    if record is None or inputs.copy_of(job) is None or relocation.has_received_data(job):
-        return
+    if record is None:
+        return []
     is_hosted = record.world == "open"
     is_current = record.reading >= inputs.READING
-    if (is_current and record.earlier_digest is None) or not (is_hosted or committed(folder.checkpoints)):
-        return
+    if (is_current and record.earlier_digest is None) or not (is_hosted or checkpoint.committed(folder.checkpoints)):
+        return []
     if (stamp := inputs.stamp_of(job)) is None:
         if is_hosted and not is_current:
             _refuse_left_out_data(job)
-        return
+        return []
     session_ns = (folder.inputs / inputs.RECORD).stat().st_mtime_ns
     if inputs.has_index(job):
         record = _relocated(job, folder, record)
     if is_current:
-        return
-    with readable(), folder.claimed(), warnings.catch_warnings(action="ignore", category=Notice):
+        return []
+    with readable(), folder.claimed():
         files = _files(job, session_ns, is_same=stamp == record.stamp)
         revise = _revise_index if inputs.has_index(job) else _revise_tokens
         changes = revise(job, folder, files, is_hosted=is_hosted)
@@ -83,16 +104,14 @@ def update(job: Job, folder: RunFolder) -> None:
         inputs.write_record(folder.inputs, record)
         if changes:
             inputs.write_record(folder.inputs, record.model_copy(update={"digest": loading.load_corpus(job).digest()}))
-    if changes:
-        text = f"data.files: this version reads the run's data differently: {'; '.join(changes)}"
-        warnings.warn(escaped(text), Notice, stacklevel=2)
+    return changes
 
 
 def refuse_earlier_data(folder: RunFolder, digest: str) -> None:
     """Refuse to join members whose corpus, which has this `digest`, is the one that `update` has replaced."""
     record = inputs.record_in(folder.inputs)
     if record is not None and digest == record.earlier_digest != record.digest:
-        problem = "members are training on the data as an earlier version has read it"
+        problem = "members are training on the data as it was read under other rules"
         raise UserError(problem, file=str(folder.root), hint="ask them to stop, resume here, and let them join again")
 
 
@@ -173,6 +192,8 @@ def _revise_tokens(job: Job, folder: RunFolder, files: _Files, *, is_hosted: boo
     has_secrets = is_hosted and bool(files.omitted)
     earlier = tokens.read(path)
     if earlier is None or (files.are_modified and not has_secrets):
+        return []
+    if not files.omitted and migrations.has_other_tokens(folder.job):  # a comparison would remove sound samples
         return []
     try:
         found = token_filter.filtered(earlier, _current(job, earlier), keeps_held_out=not has_secrets)

@@ -14,7 +14,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from shoal.job import migrations
 from shoal.utils.files import LogFile, writing
+from shoal.utils.installation import full_version
 from shoal.utils.trace import Event, Span, Trace
 
 SESSION = "session"
@@ -34,7 +36,7 @@ class EventLog:
         self._file = LogFile(path)
         if torn:
             self._file.write("\n")
-        self(Event(path.stem, SESSION, 0.0, {"session": session}))
+        self(Event(path.stem, SESSION, 0.0, {"session": session, "version": full_version()}))
 
     def __call__(self, event: Event) -> None:
         self._file.write(event_line(event))
@@ -123,7 +125,9 @@ def read_spans(path: Path) -> tuple[list[Span], int]:
 def span_in(peer: str, raw: Mapping[str, Any]) -> Span | None:
     """The span in a parsed log line, if any."""
     if raw.keys() >= {"lane", "name", "start", "stop"}:
-        return Span(peer, raw["lane"], raw["name"], raw["start"], raw["stop"], raw.get("args", {}))
+        return Span(
+            peer, raw["lane"], migrations.message_kind(raw["name"]), raw["start"], raw["stop"], raw.get("args", {})
+        )
     return None
 
 
@@ -143,6 +147,12 @@ def last_session(logs: Mapping[str, Sequence[Event]]) -> dict[str, list[Event]]:
         if newest is None or (seen and newest in seen[:-1]):
             newest = seen[-1] if seen else None
     return {peer: list(_from_session(events, newest)) for peer, events in logs.items()}
+
+
+def last_versions(logs: Mapping[str, Sequence[Event]]) -> set[str]:
+    """The `full_version` of each peer's last session; an empty string for a header that names none."""
+    headers = ([event for event in events if event.kind == SESSION] for events in logs.values())
+    return {str(own[-1].fields.get("version", "")) for own in headers if own}
 
 
 def _from_session(events: Sequence[Event], session: object) -> Iterator[Event]:

@@ -65,7 +65,7 @@ class Totals(BaseModel):
 
     @classmethod
     def read(cls, folder: Path) -> Totals:
-        """Of all local workers that have written to the network `folder`; empty for a run of an earlier version."""
+        """Of all local workers that have written to the network `folder`."""
         totals = cls()
         for path in sorted((folder / "totals").glob("[!.]*.json"), key=lambda path: path.stat().st_mtime_ns):
             with suppress(OSError, ValueError):

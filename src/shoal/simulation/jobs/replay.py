@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -23,6 +23,7 @@ from shoal.job import Job
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.simulation import Simulation, recorded_takes
+from shoal.utils.installation import full_version
 from shoal.utils.trace import Event, Trace
 
 What = Literal["loss", "parameters"]
@@ -37,13 +38,20 @@ worker that ran one step further could affect the others."""
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recording:
-    """A recorded run. `events`: each peer's log since the latest start or resume. `folder`: holds the checkpoints."""
+    """A recorded run.
+
+    Args:
+        events: each peer's log since the latest start or resume.
+        folder: holds the checkpoints.
+        versions: those of Shoal that wrote the `events`; an empty string for an unknown one.
+    """
 
     job: Job
     cluster: Cluster
     plan: Plan
     events: Mapping[str, Sequence[Event]]
     folder: RunFolder
+    versions: Collection[str] = ()
 
     @property
     def first_step(self) -> int:
@@ -120,7 +128,8 @@ def replay(
         should_stop: end early; what was not reached is then not compared.
 
     Raises:
-        UserError: no step was logged, or the checkpoint that the run resumed from is gone.
+        UserError: no step was logged, the checkpoint that the run resumed from is gone, or another version of Shoal
+            made the run and computed other values.
     """
     if recording.steps_done <= recording.first_step:
         hint = "replay a run that has completed a step"
@@ -141,6 +150,9 @@ def replay(
     replayed = _facts({peer: trace.events for peer, trace in traces.items()})
     compared = [fact for fact in sorted(recorded) if not ended_early or fact in replayed]
     wrong = next((fact for fact in compared if recorded[fact] != replayed.get(fact)), None)
+    if wrong is not None and (others := sorted({*recording.versions} - {full_version()})):
+        problem = f"another version of Shoal{others[-1] and f' ({others[-1]})'} made this run, and computes other bits"
+        raise UserError(problem, file=str(recording.folder.root), hint="replay it with that version")
     steps = {step for step, what, _ in compared if what == "loss"}
     return Replayed(
         steps=len(steps),
@@ -191,6 +203,7 @@ def _with_start(recording: Recording, scratch: RunFolder) -> RunFolder:
                 hint="keep more checkpoints (run.keep) in runs that you want to replay",
             )
         shutil.copytree(start, scratch.checkpoints / start.name)
+        scratch.plan.write_text(recording.plan.to_json(), encoding="utf-8")  # it helps to read the checkpoint
     return scratch
 
 

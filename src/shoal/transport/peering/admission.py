@@ -78,7 +78,7 @@ class Greeting(BaseModel):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mismatch:
-    """A guest that cannot train with this peer. Before 0.5.0 guests named no version, and `protocol` is 0."""
+    """A guest that cannot train with this peer. `protocol` is 0 if it has named none."""
 
     peer: Peer
     protocol: int

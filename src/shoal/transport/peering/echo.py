@@ -18,7 +18,7 @@ _PLACE_BYTES = 64
 
 
 async def ask(endpoint: Any, key: bytes, place: str) -> str:
-    """What the holder of `key` at `place` answers; empty if it does not, as before version 0.5.0."""
+    """What the holder of `key` at `place` answers; empty if it does not."""
     with suppress(iroh().IrohError, TimeoutError):
         async with asyncio.timeout(ANSWER_SECONDS):
             connection = await endpoint.connect(target(Address(key), place), ECHO_PROTOCOL)

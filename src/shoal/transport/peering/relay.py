@@ -7,7 +7,7 @@ together with the registration line that the relay printed. That line alone admi
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from shoal.core.world import Peer
 from shoal.transport import Frame, OnFrame, OnLost
@@ -41,17 +41,17 @@ class Relay:
 
     Args:
         main: admission control for the run in the relay's own folder, the only run whose members the relay dials.
-        issuers: credentials whose invitations may register a run; the first signs newly printed lines.
+        issuer: the credentials that sign the relay's lines, with which a host registers a run.
         register: called with a new run's credentials and its host's time. It calls `add` unless the relay is full.
     """
 
     def __init__(
         self,
         main: AdmissionControl,
-        issuers: Sequence[RunCredentials],
+        issuer: RunCredentials,
         register: Callable[[RunCredentials, float | None], None],
     ) -> None:
-        self._main, self._issuers, self._register = main, issuers, register
+        self._main, self._issuer, self._register = main, issuer, register
         self._shares: dict[AdmissionControl, RunLinks] = {}
         self._judged: dict[bytes, AdmissionControl] = {}  # until the greeting has been answered
         self._admitted: dict[Peer, RunLinks] = {}
@@ -82,7 +82,7 @@ class Relay:
             return refused
         door = next((door for door in self._shares if door.is_for(key, it)), None)
         if door is None:
-            if it.admits is not None and self._issuers[0].wrote(it.admits.read()):
+            if it.admits is not None and self._issuer.wrote(it.admits.read()):
                 told = "this line is a relay's, for `shoal host JOB --relay`; ask the host for an invitation"
                 return Refused(f"{it.name} wants to join with the relay's line", told=told)
             return Refused(f"{it.name} is in no run of this relay")
@@ -94,7 +94,7 @@ class Relay:
     def _take_run(self, it: Greeting) -> Refused | None:
         assert it.admits is not None
         line, charter = it.admits.read(), RunCredentials(bytes.fromhex(it.charter))
-        if len(charter.secret) != KEY_BYTES or not any(issuer.wrote(line) for issuer in self._issuers):
+        if len(charter.secret) != KEY_BYTES or not self._issuer.wrote(line):
             return Refused(f"{it.name} has a line of another relay", told="this relay has not printed that line")
         if line.name in self._main.revoked or time.time() > line.expires:
             told = "this line has expired or was revoked; restart `shoal relay` for a new one"

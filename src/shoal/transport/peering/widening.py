@@ -209,7 +209,7 @@ class SideConnections:
     async def _open(self, number: int) -> bool:
         side = None
         try:
-            with suppress(TimeoutError, iroh().IrohError):  # a relay of an earlier version knows no side connections
+            with suppress(TimeoutError, iroh().IrohError):
                 async with asyncio.timeout(OPEN_S):
                     side = await self._dial(self._place)
                     stream = await side.open_bi()

@@ -197,7 +197,7 @@ def _prepare(
 
 
 def check_protocols(store: KeyValues, size: int) -> None:
-    """Refuse processes that could not read the job. Those of protocol 1 do not name theirs.
+    """Refuse processes that could not read the job.
 
     Raises:
         UserError: names the first rank with another protocol.
@@ -205,7 +205,7 @@ def check_protocols(store: KeyValues, size: int) -> None:
     for rank in range(1, size):
         protocol = wait_for_key(store, f"{_PROTOCOL}/{rank}", ANSWER_SECONDS)
         if protocol != str(PROTOCOL):
-            uses = f"uses protocol version {protocol}" if protocol else "names no protocol version, like Shoal 0.1.0"
+            uses = f"uses protocol version {protocol}" if protocol else "names no protocol version"
             raise UserError(f"rank {rank} {uses}; rank 0 uses {PROTOCOL}", hint="install one version of Shoal")
 
 
