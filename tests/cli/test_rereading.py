@@ -1,4 +1,4 @@
-"""Hosted runs whose data an earlier version has listed and read. Recorded ones are in ``tests/released``."""
+"""Hosted runs whose data was listed and read under other rules. Recorded ones are in ``tests/released``."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from sharded import shrink, text_of, write_texts
 from shoal import job as jobs
 from shoal.core import inputs, loading
 from shoal.core.tasks import with_task
+from shoal.data import tokens
 from shoal.data.shards import indexing
 from shoal.errors import Notice, UserError
 from shoal.job import Job
@@ -103,6 +105,26 @@ def test_a_classifier_loses_only_the_samples_of_ignored_files(source: str) -> No
     assert "the run goes on with" in notice_of_update(job)
     assert len(remaining) == 8
     assert samples(job) == [split & remaining for split in before]
+
+
+@pytest.mark.parametrize("has_secret", [False, True])
+def test_tokens_of_another_rendering_stay_unless_files_are_left_out(has_secret: bool) -> None:
+    write_texts(Path("data"), 3, 2000)
+    Path("data/secret.txt").write_text("@ @\n" * 100)
+    job = begun("files")
+    FOLDER.job.write_text("[model]\ntowers = false\n[data]\nrendering = 2\n")
+    stored = tokens.read(FOLDER.inputs / inputs.TOKENS)
+    train = np.array(stored.train)
+    train[100] = ord("~")  # the files no longer give this document
+    tokens.write(FOLDER.inputs / inputs.TOKENS, [[train]], [[stored.held_out]], tokens.Verbatim(256), stored.about)
+    if has_secret:
+        Path("data/.gitignore").write_text("secret.txt\n")
+
+    rereading.update(job, FOLDER)
+
+    ids = {token for split in ids_of(job) for token in split}
+    assert (ord("@") in ids) == (not has_secret)
+    assert has_secret or ord("~") in ids
 
 
 def test_a_run_is_refused_if_its_data_cannot_be_told_from_ignored_files_but_not_if_it_has_gone() -> None:

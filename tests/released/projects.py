@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-import torch
 from safetensors.torch import load_file
 
 from offline import offline
@@ -76,23 +75,13 @@ def go_on(name: str, scratch: Path) -> dict[str, Any]:
         (run,) = Path("stored", name).glob("*/1")
         said = {"replay": command("replay", run), "explain": command("explain", run)}
         exported = {}
-        for how in ([], ["--merge"])[: 1 + RUNS[name].adapted]:
-            out = Path("export" + "".join(how))
+        for how in ([], ["--merge", "--dtype=float32"])[: 1 + RUNS[name].adapted]:
+            out = Path("export" + "".join(how[:1]))
             said[out.name] = command("export", run, f"--out={out}", *how)
             exported |= {str(file): tensor_summary(file) for file in out.glob("*.safetensors")}
         before, step = len(losses(run)), json.loads((run / "summary.json").read_text())["step"]
         said["resume"] = command(*_words(name), "--resume", f"--steps={step + MORE}")
         return {"said": said, "exported": exported, "losses": losses(run)[before:]}
-
-
-def canary() -> str:
-    """A digest of what this processor and these libraries make of the model, without Shoal."""
-    import transformers
-
-    model = transformers.AutoModelForCausalLM.from_pretrained(PROJECT / "llama", dtype=torch.float32)
-    ids = torch.arange(96).reshape(2, 48)
-    loss = model(ids, labels=ids).loss
-    return runs.digest([loss, *(g.contiguous() for g in torch.autograd.grad(loss, list(model.parameters())))])
 
 
 def _words(name: str) -> tuple[str, ...]:

@@ -70,7 +70,6 @@ def project(words: Sequence[str]) -> None:
                 known["runs"][name] = process.submit(projects.go_on, name, Path(second)).result()
             sys.stderr.write("".join([f"{name}:\n", *known["runs"][name].pop("said").values()]))
             write(file, known)
-        write(file, known | {"canary": process.submit(projects.canary).result()})
 
 
 def stored_homes(words: Sequence[str]) -> None:

@@ -21,22 +21,24 @@ from unittest import mock
 
 import torch
 import torch.nn.functional as F
-from shoal.trace import Trace
-from shoal.worker import Outcome, work
-from shoal.world import World
-from shoal.worlds.simulation import Simulation, recorded_takes
 from torch import Tensor, nn
 
 from released import tiny
 from released.cases import Case
 from shoal import cluster as clusters
+from shoal.core.world import World
 from shoal.job import load
 from shoal.planners import planning
+from shoal.runtime.worker import Outcome, work
+from shoal.simulation.virtual.simulation import Simulation, recorded_takes
+from shoal.utils.trace import Trace
 
 HERE = Path(__file__).parent
 Facts = dict[str, Any]
 STEADY = {"ATEN_CPU_CAPABILITY": "default", "MKL_CBWR": "COMPATIBLE", "ONEDNN_MAX_CPU_ISA": "SSE41"}
 """What torch and its libraries read when they start."""
+COMMON = ('plan.execution="graph"', 'compress.select="micro-batch"', "compress.both_losses=false")
+"""The settings with which every case is recorded."""
 LAUNCHES = 3
 """Stored runs that resume in real processes. Their fork servers are forked before this process has any threads."""
 LAST_REPLAYED = 30
@@ -77,7 +79,7 @@ def start_quickly() -> None:
 
 def _fork_servers() -> list[Any]:
     """Servers whose workers start in the folder that this process is in by then."""
-    from shoal.launch import forkserver  # the path that every release knows
+    from shoal.runtime.processes import forkserver
 
     folder = f"/proc/{os.getpid()}/cwd"
     run_module = forkserver.run_module
@@ -104,15 +106,7 @@ def run(case: Case, takes: Mapping[str, Sequence[Any]] | None = None) -> Facts:
     Args:
         takes: what each worker took and decided where that depends on time: the ``"takes"`` of an earlier run.
     """
-    job = load(HERE / "job.toml", case.overrides)
-    implied = []  # by a stored run
-    if "execution" in type(job.plan).model_fields:  # modules draw other dropout masks
-        implied.append('plan.execution="graph"')
-    if "select" in type(job.compress).model_fields:
-        implied += ['compress.select="micro-batch"', "compress.both_losses=false"]
-    if "before_freeze" in job.mixing.extra:
-        implied.append('mixing.before_freeze="updates"')
-    job = load(HERE / "job.toml", (*case.overrides, *implied))
+    job = load(HERE / "job.toml", (*case.overrides, *COMMON))
     cluster = clusters.load(HERE / f"clusters/{case.cluster}.toml")
     plan = planning.plan(job, cluster)
     tiny.built.clear()

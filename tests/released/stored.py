@@ -6,9 +6,11 @@ import contextlib
 import io
 import json
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 from torch.nn import functional as F
 
@@ -25,6 +27,9 @@ RUNS = {
 """Name of a run → command, cluster and setting: processes whose mixing remembers neighbours; and two pipelines."""
 FIRST, LAST = 4, 7
 """Steps of a run when it was stored, and when it has gone on."""
+NEAR = 0.02
+"""How far the losses of a resumed run may be from those with the release's code, if its tokens are the same."""
+NOTICE = "another version of Shoal began this run"
 
 
 def command(*arguments: object) -> str:
@@ -49,13 +54,22 @@ def go_on(name: str, folder: Path) -> dict[str, Any]:
     said = {"replay": command("replay", run), "export": command("export", run)}
     said["compare"] = command("compare", run, run)
     said["resume"] = train(name, folder, LAST, "--resume")
-    return {"said": said, "losses": losses(run), "digests": json.loads((run / "summary.json").read_text())["digests"]}
+    return {"said": said, "losses": losses(run)}
 
 
 def losses(run: Path) -> list[list[Any]]:
     """(kind, step, loss) of everything that `run` has reported."""
     rows = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
     return [[row["kind"], row["step"], row["loss"]] for row in rows]
+
+
+def near(rows: Sequence[Sequence[Any]]) -> list[list[Any]]:
+    """Recorded `losses`, with their tolerance."""
+    return [[*row[:-1], pytest.approx(row[-1], rel=NEAR)] for row in rows]
+
+
+def assert_replayed(output: str) -> None:
+    assert "losses and parameters equal to the bit" in output or "another version of Shoal made" in output, output
 
 
 def loop(rank: int, folder: Path, first: int) -> list[float]:

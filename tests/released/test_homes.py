@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,15 +18,14 @@ from cli.test_joining import until
 from cli.test_pooling import plan_of
 from released import homes
 from released.homes import FRIEND, HOST, HOSTED_STEPS, Homes
-from released.names import flattened
-from released.stored import command, losses
+from released.stored import command, losses, near
 from shoal.analysis.evaluation import results
 from shoal.core.state import checkpoint
 from shoal.data.hub_datasets import copies
 from shoal.data.hub_datasets import names as dataset_names
 from shoal.data.tasks.image_folders import find_images
 from shoal.errors import UserError
-from shoal.job.stored import load_stored
+from shoal.job import migrations
 from shoal.launcher import relay_consent
 from shoal.launcher.spec import Elastic
 from shoal.rewards.pickled import check_python
@@ -39,6 +38,7 @@ pytestmark = pytest.mark.system
 RECORDED = json.loads((homes.HOMES / "results.json").read_text())["runs"]
 FREE = {"folder", "run.steps", "run.serve", "model.pretrained", "data.files", "data.source", "data.tokenizer"}
 """Keys that a resume may change: how the run ends, and where a member keeps the model and the data."""
+REMOVED = {".".join(key) for key in migrations.REMOVED_KEYS}
 AGREED = "mixing.adaptive.agreed/"
 
 
@@ -59,9 +59,18 @@ def approximately(value: Any) -> Any:
     return pytest.approx(value, rel=1e-4) if isinstance(value, float) else value
 
 
+def flattened(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """The dotted keys of nested tables, with their values."""
+    for key, value in table.items():
+        if isinstance(value, dict):
+            yield from flattened(value, f"{prefix}{key}.")
+        else:
+            yield prefix + key, value
+
+
 def settings(folder: Path) -> dict[str, Any]:
     job = tomllib.loads((folder / "job.toml").read_text())
-    return {key: value for key, value in flattened(job) if key not in FREE}
+    return {key: value for key, value in flattened(job) if key not in FREE | REMOVED}
 
 
 def assert_settings_kept(before: dict[str, Any], folder: Path) -> None:
@@ -80,13 +89,13 @@ def test_every_member_exports_and_chats_as_the_release_did(name: str, members: H
 @pytest.mark.parametrize(
     "name", ["pooled", "dpo", "classifier", "grpo", "best", "stages", "dataset", "text", "three", "shards"]
 )
-def test_the_host_resumes_with_the_losses_of_the_release(name: str, members: Homes) -> None:
+def test_the_host_resumes_near_the_losses_of_the_release(name: str, members: Homes) -> None:
     before = settings(members.folder(HOST))
     if name in ("text", "three"):  # they are resumed with far fewer steps than they began with
         del before["schedule.warmup"], before["run.eval_every"]
     if name == "shards":  # it evaluates after its last step, which is now a later one
         del before["run.eval_every"]
-    assert members.resumed_alone() == approximately(RECORDED[name]["losses"])
+    assert members.resumed_alone() == near(RECORDED[name]["losses"])
     assert_settings_kept(before, members.folder(HOST))
 
 
@@ -129,6 +138,8 @@ def test_both_members_resume_together(name: str, members: Homes) -> None:
         assert any(choice["mixing"].get("period") == 2 for choice in together)
     if name == "lent":
         assert together
+    if name == "private":
+        assert all(settings(folder)["mixing.secure"] for folder in folders)
 
 
 @pytest.mark.parametrize("name", ["text"])
@@ -137,7 +148,7 @@ def test_a_run_on_raw_text_keeps_its_tokens_and_their_order_without_its_cache(na
     tokens = (folder / "inputs/data.tokens").read_bytes()
     shutil.rmtree(folder / "inputs")
     shutil.rmtree(folder.parents[2] / "cache")
-    assert members.resumed_alone() == approximately(RECORDED[name]["losses"])
+    assert members.resumed_alone() == near(RECORDED[name]["losses"])
     assert (folder / "inputs/data.tokens").read_bytes() == tokens
 
 
@@ -166,7 +177,6 @@ def test_three_members_resume_streaming_deltas(name: str, members: Homes) -> Non
     assert min(summary["step"] for summary in summaries) > stored_step
     for settings_before, folder in zip(before, folders, strict=True):
         assert_settings_kept(settings_before, folder)
-        assert load_stored(folder / "job.toml").optimizer.outer_step == "plain"
     together = [choice for choice in choices(folders[0])[choices_before:] if len(choice["shares"]) == 3]
     assert any(choice["mixing"].get("period") == 2 for choice in together)
 

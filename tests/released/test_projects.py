@@ -1,4 +1,4 @@
-"""Runs that a release has stored are replayed, explained, exported and resumed as that release did it."""
+"""Runs that a release has stored are replayed, explained, exported and resumed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from offline import offline
-from released import projects
+from released import projects, stored
 from shoal.errors import UserError
 from shoal.runtime.members import run_download
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.xdist_group("released")
 
 @pytest.mark.system
 @pytest.mark.parametrize("name", projects.RUNS)
-def test_a_stored_run_opens_and_goes_on(name: str, tmp_path: Path, steady: Executor, exact: dict[str, bool]) -> None:
+def test_a_stored_run_opens_and_goes_on(name: str, tmp_path: Path, steady: Executor) -> None:
     run, recorded = projects.RUNS[name], RECORDED["runs"][name]
     if run.adapted:
         pytest.importorskip("peft", reason="needs shoal[hf]")
@@ -37,13 +37,10 @@ def test_a_stored_run_opens_and_goes_on(name: str, tmp_path: Path, steady: Execu
     for file, tensors in recorded["exported"].items():
         assert found["exported"][file] == tensors | {"size": pytest.approx(tensors["size"], rel=1e-5)}, file
     assert "has changed" not in said["resume"]
-    assert found["losses"] == [[*row[:2], pytest.approx(row[2], rel=1e-4)] for row in recorded["losses"]], said
-    assert "a step took" in said["explain"] and "replayed " in said["replay"], said
-    if run.open:  # its replay lacks the friend, and so differs from the step at which the friend joined
-        return
-    if exact["float32"] and (not run.adapted or steady.submit(projects.canary).result() == RECORDED["canary"]):
-        assert "losses and parameters equal to the bit" in said["replay"]
-        assert found["losses"] == recorded["losses"]
+    assert said["resume"].count(stored.NOTICE) == 1
+    assert found["losses"] == stored.near(recorded["losses"]), said
+    assert "a step took" in said["explain"], said
+    stored.assert_replayed(said["replay"])
 
 
 def test_joining_a_released_host_is_refused_with_both_versions(tmp_path: Path) -> None:

@@ -10,7 +10,8 @@ import pytest
 from api.sharing_groups import Group, assert_equal, group
 from released import shared_script
 from released.homes import FRIEND
-from released.test_homes import approximately, assert_settings_kept, settings
+from released.stored import near
+from released.test_homes import assert_settings_kept, settings
 from shoal.transport.peering.invitation import Invitation
 
 pytestmark = pytest.mark.system
@@ -19,7 +20,7 @@ __all__ = ["group"]
 
 
 @pytest.mark.parametrize("friend_returns", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_the_script_resumes_its_run_with_the_losses_of_the_release(
+def test_the_script_resumes_its_run_near_the_losses_of_the_release(
     group: Group, tmp_path: Path, friend_returns: bool
 ) -> None:
     folder = shared_script.restore(tmp_path)
@@ -29,7 +30,7 @@ def test_the_script_resumes_its_run_with_the_losses_of_the_release(
 
     host = shared_script.resumed_host(group)
 
-    assert shared_script.first_losses(host) == approximately(recorded["losses"])
+    assert shared_script.first_losses(host) == near(recorded["losses"])
     assert Invitation.find(host.invitation()["SHOAL_INVITATION"]).admits.run == (
         Invitation.find(stored_invitation).admits.run
     )

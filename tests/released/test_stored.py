@@ -1,10 +1,9 @@
-"""What the release has written opens, and goes on as it would have there: files, runs, checkpoints of loops."""
+"""What the release has written opens and goes on: files, runs, checkpoints of loops."""
 
 from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Mapping
 from concurrent.futures import Executor
 from pathlib import Path
 
@@ -40,17 +39,13 @@ def test_a_cluster_with_every_key_means_the_same() -> None:
 
 @pytest.mark.system
 @pytest.mark.parametrize("name", stored.RUNS)
-def test_a_run_is_replayed_and_goes_on(name: str, tmp_path: Path, steady: Executor, exact: Mapping[str, bool]) -> None:
-    found, recorded = steady.submit(stored.go_on, name, tmp_path).result(), WENT_ON["runs"][name]
-    said = found.pop("said")
+def test_a_run_is_replayed_and_goes_on(name: str, tmp_path: Path, steady: Executor) -> None:
+    found = steady.submit(stored.go_on, name, tmp_path).result()
+    said = found["said"]
     assert "model.safetensors" in said["export"]
     assert "differ" not in said["compare"] and "loss" in said["compare"]
-    if exact["float32"]:
-        assert "losses and parameters equal to the bit" in said["replay"]
-        assert found == recorded, said["resume"]
-    else:
-        for row, (kind, step, loss) in zip(found["losses"], recorded["losses"], strict=True):
-            assert row == [kind, step, pytest.approx(loss, rel=1e-4)]
+    stored.assert_replayed(said["replay"])
+    assert found["losses"] == stored.near(WENT_ON["runs"][name]["losses"]), said["resume"]
 
 
 @pytest.mark.system

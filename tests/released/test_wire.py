@@ -8,7 +8,7 @@ import zlib
 import pytest
 
 import shoal
-from released import runs
+from released import homes, projects
 from released.wire import pin, records, samples
 from shoal.runtime.elastic.stages import messages
 
@@ -24,8 +24,8 @@ def test_the_pinned_messages_are_those_of_this_protocol() -> None:
     assert pin.pinned()["protocol"] == shoal.PROTOCOL, f"run `{pin.RECORD}`"
 
 
-def test_every_release_has_its_protocol() -> None:
-    assert pin.RELEASED_PROTOCOLS.keys() == {file.stem for file in runs.HERE.glob("promised/*.json")}
+def test_every_release_has_its_protocol_and_stored_runs() -> None:
+    assert pin.RELEASED_PROTOCOLS.keys() == {run.release for run in (homes.RUNS | projects.RUNS).values()}
 
 
 def test_a_new_field_is_reported_with_the_command_that_records_it(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,10 +5,10 @@
 from collections.abc import Mapping, Sequence
 
 import torch
-from shoal.world import Tag, Work, dense
 from torch import nn
 
 from shoal.compress import Packet
+from shoal.core.world import Tag, Work, dense
 from shoal.data import Corpus
 from shoal.mixing import Context, Traits
 from shoal.schedule import Action

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from shoal.runtime.processes.logs import EventLog, last_session, read_events, read_spans, span_file
+from shoal.utils.installation import full_version
 from shoal.utils.trace import Event, Span, Trace
 
 
@@ -13,7 +14,7 @@ def test_events_round_trip_through_the_log(tmp_path: Path) -> None:
     log = EventLog(path, session="s1")
     log(Event("a", "step", 1.5, {"step": 1, "loss": (2.5).hex()}))
     assert read_events(path) == [  # without closing: every line is handed to the system at once
-        Event("a", "session", 0.0, {"session": "s1"}),
+        Event("a", "session", 0.0, {"session": "s1", "version": full_version()}),
         Event("a", "step", 1.5, {"step": 1, "loss": (2.5).hex()}),
     ]
     log.close()

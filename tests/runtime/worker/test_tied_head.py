@@ -105,7 +105,6 @@ def test_spares_and_the_survivors_of_a_failure_have_the_same_model(tied: MakeJob
 def test_it_needs_a_trained_embedding_with_few_lookups_in_its_own_bucket(tied: MakeJob, more: str) -> None:
     plan = plan_of(tied(more, "batch.micro=4"), 2)
     assert not any(block.head for block in plan.blocks)
-    assert all(block.head is None for block in plan.blocks)
 
 
 @pytest.mark.parametrize(

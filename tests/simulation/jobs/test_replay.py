@@ -7,9 +7,10 @@ import pytest
 
 from shoal.errors import Diverged, UserError
 from shoal.runtime.preparation.prepare import Prepared
-from shoal.runtime.processes.logs import EventLog, last_session, read_events
+from shoal.runtime.processes.logs import EventLog, last_session, last_versions, read_events
 from shoal.runtime.worker import Report
 from shoal.simulation.jobs import Recording, Rehearsal, rehearse, replay
+from shoal.utils.installation import full_version
 from shoal.utils.trace import Event
 
 pytestmark = pytest.mark.system
@@ -79,6 +80,19 @@ def test_another_seed_is_found_at_the_first_step(prepared: Prepare) -> None:
     other = job.model_copy(update={"run": job.run.model_copy(update={"seed": 1})})
     found = replay(replace(recording, job=other))
     assert found.difference is not None and found.difference.step == 0
+
+
+@pytest.mark.parametrize(("version", "named"), [("0.6.0", r" \(0\.6\.0\)"), ("", "")])
+def test_a_difference_is_put_down_to_another_version(prepared: Prepare, version: str, named: str) -> None:
+    run = prepared("run.steps=1")
+    recording, _ = _record(run)
+    versions = last_versions({peer: read_events(run.folder.events(peer)) for peer in run.plan.peers})
+    assert replay(replace(recording, versions={version})).equal
+    other = replace(recording, job=run.job.with_values({"run.seed": 1}), versions=versions)
+    assert versions == {full_version()}
+    assert not replay(other).equal
+    with pytest.raises(UserError, match=f"another version of Shoal{named} made this run"):
+        replay(replace(other, versions={version}))
 
 
 def test_killed_run_is_replayed_up_to_the_last_logged_step(prepared: Prepare) -> None:
