@@ -8,8 +8,6 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from shoal.utils import compat
-
 if TYPE_CHECKING:
     from shoal.api import Run as Run
     from shoal.api import evaluate as evaluate
@@ -20,8 +18,6 @@ if TYPE_CHECKING:
     from shoal.api import start as start
     from shoal.api.sharing.share import share as share
     from shoal.dropin import DecentralizedDataParallel as DecentralizedDataParallel
-
-compat.install()
 
 __version__ = "0.7.0"
 

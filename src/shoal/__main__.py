@@ -19,7 +19,7 @@ def run() -> None:
     system.prepare_process()
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # its store warns on a machine without a name server
     command = next((word for word in sys.argv[1:] if not word.startswith("-")), "")
-    if command == "worth" or (command == "plan" and "--worth" in sys.argv):
+    if command == "worth":
         _run_prediction()
         return
     if command in TRAINING_COMMANDS:

@@ -39,7 +39,6 @@ class UserError(ShoalError):
         key: dotted key inside the file (``"run.steps"``).
         value: the offending value, shown with `repr`.
         line: line number in `file`, if known.
-        mend: alias of `hint`, also available as an attribute.
     """
 
     code = "user"
@@ -54,9 +53,7 @@ class UserError(ShoalError):
         key: str | None = None,
         value: object = None,
         line: int | None = None,
-        mend: str = "",
     ) -> None:
-        hint = self.mend = hint or mend
         self.problem, self.hint, self.file, self.key, self.value, self.line = problem, hint, file, key, value, line
         where = file or ""
         if line is not None:

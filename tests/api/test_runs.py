@@ -195,13 +195,6 @@ def test_wrong_options_are_refused_before_a_launcher_starts(options, key, monkey
     assert refusal.value.key == key
 
 
-@pytest.mark.quick
-def test_the_released_module_has_the_same_names():
-    from shoal.integrations import notebook
-
-    assert (notebook.finetune, notebook.Finetuned) == (shoal.finetune, shoal.Run)
-
-
 def test_the_examples_of_the_manual_run(job, home, capsys):
     """With the miniature and its data. test_friends.py covers hosting."""
     root = Path(__file__).parents[2]

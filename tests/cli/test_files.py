@@ -109,7 +109,7 @@ def test_init_where_nothing_can_be_written(shoal: Shoal, tmp_path: Path) -> None
 def test_cluster_show_writes_out_the_whole_matrix(shoal: Shoal, tmp_path: Path) -> None:
     """Both directions of every link, as they will be used."""
     (tmp_path / "c.toml").write_text(CLUSTER)
-    ran = shoal("cluster", "show", tmp_path / "c.toml")
+    ran = shoal("show", tmp_path / "c.toml")
     assert ran.status == 0
     devices, hosts, matrix = ran.out.strip().split("\n\n")
     assert devices.splitlines()[0].split() == ["device", "host", "island", "kind", "speed", "memory"]
@@ -121,12 +121,12 @@ def test_cluster_show_writes_out_the_whole_matrix(shoal: Shoal, tmp_path: Path) 
 
 def test_cluster_show_json_is_in_plain_units(shoal: Shoal, tmp_path: Path) -> None:
     (tmp_path / "c.toml").write_text(CLUSTER)
-    shown = json.loads(shoal("cluster", "show", tmp_path / "c.toml", "--json").out)
+    shown = json.loads(shoal("show", tmp_path / "c.toml", "--json").out)
     link = next(link for link in shown["links"] if (link["from"], link["to"]) == ("b", "a"))
     assert (link["latency_s"], link["bandwidth_bytes_per_s"]) == (0.02, 12_500_000.0)
     assert [d["name"] for d in shown["devices"]] == ["a", "b"]
 
 
 def test_cluster_show_of_a_missing_file_names_it(shoal: Shoal, tmp_path: Path) -> None:
-    ran = shoal("cluster", "show", tmp_path / "nope.toml")
+    ran = shoal("show", tmp_path / "nope.toml")
     assert ran.status == 2 and "nope.toml" in ran.err

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 import subprocess
 import sys
@@ -40,12 +41,9 @@ ALIASES = {
     "learn": "plan --learn",
     "operators": "probe --operators",
     "attained": "probe --from-run",
-    "topology show": "show",
-    "cluster show": "show",
-    "recipes": "list",
     "version": "--version",
 }
-"""Names that go on working or stand behind a flag, and what is listed instead."""
+"""Commands that stand behind a flag, and what is listed instead."""
 
 
 def _listed(words: list[str]) -> str:
@@ -59,7 +57,6 @@ def test_the_commands_are_a_decision() -> None:
         "borrow",
         "cache",
         "chat",
-        "cluster show",
         "compare",
         "data",
         "doctor",
@@ -97,14 +94,12 @@ def test_the_commands_are_a_decision() -> None:
         "pretrain",
         "probe",
         "profile",
-        "recipes",
         "relay",
         "replay",
         "report",
         "serve",
         "show",
         "simulate",
-        "topology show",
         "train",
         "version",
         "watch",
@@ -162,18 +157,11 @@ def test_flags_that_stand_for_a_command_have_its_help(shoal: Shoal) -> None:
             assert new.replace(f"shoal {command} {flag} [", f"shoal {old} [") == known
 
 
-def test_plan_with_worth_is_the_command_worth(shoal: Shoal) -> None:
-    assert shoal("plan", "--worth", "--help").out.replace("plan --worth [", "worth [") == shoal("worth", "--help").out
-    ran = shoal("plan", "model", "--worth")
-    assert ran.status == 2 and "no card is named" in ran.err
-
-
 @pytest.mark.system
-@pytest.mark.parametrize("words", [["worth"], ["plan", "--worth"]], ids=" ".join)
-def test_a_prediction_exits_without_freeing_its_objects(words: list[str]) -> None:
+def test_a_prediction_exits_without_freeing_its_objects() -> None:
     """Exit handlers run in reverse order, so the early exit skips one that was registered before it."""
     code = "import atexit; atexit.register(print, 'full exit'); from shoal.__main__ import run; run()"
-    out = subprocess.check_output([sys.executable, "-c", code, *words, "--help"], text=True, timeout=60)
+    out = subprocess.check_output([sys.executable, "-c", code, "worth", "--help"], text=True, timeout=60)
     assert "--card" in out
     assert "full exit" not in out
 
@@ -182,9 +170,9 @@ def test_a_prediction_exits_without_freeing_its_objects(words: list[str]) -> Non
 def test_a_name_or_a_file_is_shown(shoal: Shoal, tmp_path: Path) -> None:
     shoal("init", tmp_path)
     file = tmp_path / "cluster.toml"
-    assert shoal("show", file, "--json").out == shoal("cluster", "show", file, "--json").out != ""
-    assert shoal("show", "ring", "--workers", "4").out == shoal("topology", "show", "ring", "--workers", "4").out != ""
-    assert shoal("show", "fusionllm").out in shoal("list", "recipes").out == shoal("recipes").out
+    assert "devices" in json.loads(shoal("show", file, "--json").out)
+    assert "spectral gap" in shoal("show", "ring", "--workers", "4").out
+    assert shoal("show", "fusionllm").out in shoal("list", "recipes").out
     ran = shoal("show", "fusionllm", "--bytes", "1 MB")
     assert ran.status == 2 and "--bytes: a recipe has no such option" in ran.err
 

@@ -138,8 +138,8 @@ def test_recipes_for_pipelines_leave_the_model_its_sizes(job: str, name: str) ->
 
 
 def test_recipes_are_listed(shoal: Shoal) -> None:
-    assert "fusionllm" in shoal("recipes").out
-    said = [json.loads(line)["name"] for line in shoal("recipes", "--json").out.splitlines()]
+    assert "fusionllm" in shoal("list", "recipes").out
+    said = [json.loads(line)["name"] for line in shoal("list", "recipes", "--json").out.splitlines()]
     assert said == recipes.names() and "fusionllm" in said
     assert shoal("train", "job.toml", "--recipe", "fusionlm").status == 2
 

@@ -1,4 +1,4 @@
-"""``shoal topology show``: figures, drawings, and topologies that are refused; and jobs whose topology has options."""
+"""``shoal show``: figures, drawings, and topologies that are refused; and jobs whose topology has options."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ Shoal = Callable[..., Any]
 
 
 def shown(shoal: Shoal, *arguments: str) -> dict[str, Any]:
-    ran = shoal("topology", "show", *arguments, "--json")
+    ran = shoal("show", *arguments, "--json")
     assert ran.status == 0, ran.err
     return json.loads(ran.out)
 
 
 @pytest.mark.quick
 def test_a_ring_is_shown_with_its_figures_and_drawn(shoal: Shoal) -> None:
-    ran = shoal("topology", "show", "ring", "--workers", "8", "--bytes", "10 MB")
+    ran = shoal("show", "ring", "--workers", "8", "--bytes", "10 MB")
     assert ran.status == 0, ran.err
     for text in ("8 workers, period 2, symmetric", "0.707107", "0.292893", "10 MB", "[0 7]  [1 2]  [3 4]  [5 6]"):
         assert text in ran.out
@@ -43,7 +43,7 @@ def test_options_islands_and_directions(shoal: Shoal) -> None:
     assert shown(shoal, "alternating-exponential-ring", "--islands", "4")["period"] == 4
     directed = shown(shoal, "one-peer-exponential", "--workers", "6")
     assert directed["directed"] and {"from": 5, "to": 0, "weight": 0.5} in directed["steps"][0]["links"]
-    assert "5→0 0.5" in shoal("topology", "show", "one-peer-exponential", "--workers", "6").out
+    assert "5→0 0.5" in shoal("show", "one-peer-exponential", "--workers", "6").out
 
 
 @pytest.mark.quick
@@ -57,16 +57,16 @@ def test_a_cluster_gives_the_time_of_a_round(shoal: Shoal, tmp_path: Path) -> No
     found = shown(shoal, "complete", "--cluster", str(cluster), "--bytes", "10 MB")
     half = shown(shoal, "complete", "--cluster", str(cluster), "--bytes", "5 MB")
     assert found["round_s"] == pytest.approx(2 * half["round_s"]) and found["steps"][0]["fullest"]
-    assert "time per round" in shoal("topology", "show", "fmmd", "--cluster", str(cluster)).out
+    assert "time per round" in shoal("show", "fmmd", "--cluster", str(cluster)).out
     assert shown(shoal, "complete", "--workers", "4")["round_s"] is None
-    ran = shoal("topology", "show", "ring", "--cluster", str(cluster), "--workers", "4")
+    ran = shoal("show", "ring", "--cluster", str(cluster), "--workers", "4")
     assert ran.status == 2 and "--workers" in ran.err
 
 
 @pytest.mark.quick
 def test_a_drawing_for_graphviz(shoal: Shoal, tmp_path: Path) -> None:
     dot = tmp_path / "graph.dot"
-    ran = shoal("topology", "show", "graph", "--workers", "3", "--set", "edges=[[0,1],[1,2]]", "--dot", str(dot))
+    ran = shoal("show", "graph", "--workers", "3", "--set", "edges=[[0,1],[1,2]]", "--dot", str(dot))
     assert ran.status == 0 and 'w0 -> w1 [dir=none, label="0: 0.333"]' in dot.read_text()
 
 
@@ -92,7 +92,7 @@ def test_matrices_from_a_file(shoal: Shoal, tmp_path: Path) -> None:
     ],
 )
 def test_what_cannot_be_shown_is_refused_in_one_line(shoal: Shoal, arguments: list[str], said: str) -> None:
-    ran = shoal("topology", "show", *arguments)
+    ran = shoal("show", *arguments)
     assert ran.status == 2 and said in ran.err and ran.err.count("\n") == 1
 
 

@@ -83,7 +83,7 @@ def test_every_seam_is_a_room_and_every_strategy_has_a_summary(name: str) -> Non
 @pytest.mark.system
 def test_listing_everything_imports_neither_torch_nor_numpy() -> None:
     code = (
-        "import sys; from shoal import registry; [registry.entries(seam) for seam in registry.SEAMS];"
+        "import sys; from shoal.utils import registry; [registry.entries(seam) for seam in registry.SEAMS];"
         "print({'torch', 'numpy'} & set(sys.modules))"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120)

@@ -12,6 +12,3 @@ from shoal.api.starting import join as join
 from shoal.api.starting import open as open
 from shoal.api.starting import pretrain as pretrain
 from shoal.api.starting import start as start
-
-Finetuned = Run
-"""The name of the result of `finetune` in Shoal 0.4."""

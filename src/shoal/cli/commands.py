@@ -36,8 +36,6 @@ FLAGS = {
     "probe": {"--operators": "operators", "--from-run": "attained"},
 }
 """Command → flag → the hidden command, with its own options, that the flag selects."""
-FORMER_FLAGS = {"plan": {"--worth": "worth"}}
-"""The same for flags of earlier releases, whose commands are now listed under their own names."""
 NARROW = 52
 """Terminal width in columns below which help is wrapped more narrowly than typer would."""
 WHOLE = 1000
@@ -110,7 +108,7 @@ class Shoal(Group):
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         command = args[0] if args else ""
-        for flag, name in (FORMER_FLAGS.get(command, {}) | FLAGS.get(command, {})).items():
+        for flag, name in FLAGS.get(command, {}).items():
             if flag in args:
                 rest = [arg for arg in args[1:] if arg != flag]
                 return f"{command} {flag}", self.commands[name], rest

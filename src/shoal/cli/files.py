@@ -1,32 +1,20 @@
-"""``shoal init`` and ``shoal cluster``: write and show job and cluster files."""
+"""``shoal init``: write a job file and a cluster file."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-from shoal.cli.commands import Group
 from shoal.cli.completion import complete_run
-from shoal.cli.descriptions import cluster_text
-from shoal.cli.options import ClusterArgument
 from shoal.errors import UserError
 from shoal.utils.system import quoted
 from shoal.utils.terminal import echo
 
-if TYPE_CHECKING:
-    pass
-
 
 def add_to(app: typer.Typer) -> None:
     app.command(epilog="\b\nExamples:\n  shoal init\n  shoal init my-experiment")(init)
-    group = typer.Typer(help="Inspect cluster files.", cls=Group)
-    group.command(
-        short_help="Show a cluster with every default filled in.",
-        epilog="\b\nExample:\n  shoal show cluster.toml",
-    )(show)
-    app.add_typer(group, name="cluster", hidden=True)
 
 
 def init(
@@ -52,11 +40,3 @@ def init(
     for path in texts:
         echo(f"wrote {path}")
     echo(f"next: shoal train {quoted(str(folder / 'job.toml'))}")
-
-
-def show(
-    file: ClusterArgument,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object, with numbers in base units.")] = False,
-) -> None:
-    """Show a cluster's devices, hosts and links, with every default filled in."""
-    echo(cluster_text(file, as_json=as_json))

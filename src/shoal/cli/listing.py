@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -11,10 +11,6 @@ from shoal.cli.completion import complete_seam
 from shoal.cli.descriptions import recipe_text
 from shoal.errors import UserError
 from shoal.utils.terminal import echo
-
-if TYPE_CHECKING:
-    pass
-
 
 RECIPES = "recipes"
 
@@ -25,12 +21,6 @@ def add_to(app: typer.Typer) -> None:
         short_help="List the strategies and recipes that a job can use.",
         epilog="\b\nExamples:\n  shoal list\n  shoal list topology\n  shoal list recipes",
     )(list_strategies)
-    app.command(
-        "recipes",
-        hidden=True,
-        short_help="List the published systems that can be run by name.",
-        epilog="\b\nExamples:\n  shoal list recipes\n  shoal train job.toml --recipe fusionllm",
-    )(list_recipes)
     app.command(hidden=True, epilog="\b\nExample:\n  shoal --version")(version)
 
 
@@ -45,7 +35,7 @@ def list_strategies(
     from shoal.utils.registry import SEAMS, entries
 
     if seam == RECIPES:
-        list_recipes(as_json)
+        _list_recipes(as_json=as_json)
         return
     if seam is not None and seam not in SEAMS:
         hint = f"write one of {', '.join(sorted([*SEAMS, RECIPES]))}"
@@ -63,10 +53,7 @@ def list_strategies(
             echo(f"  {entry.name:<{width}}  {entry.summary}")
 
 
-def list_recipes(
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per recipe.")] = False,
-) -> None:
-    """List the published systems that can be run by name, with their papers and claims."""
+def _list_recipes(*, as_json: bool) -> None:
     from shoal.job import recipes
 
     for name in recipes.names():

@@ -57,7 +57,6 @@ def plan(
     compare: Annotated[
         bool, typer.Option("--compare", help="Compare algorithms or planners by time and cost. Has its own --help.")
     ] = False,
-    worth: Annotated[bool, typer.Option("--worth", hidden=True)] = False,
     layers: Annotated[
         bool, typer.Option("--layers", help="List the model's layers and activation sizes. Has its own --help.")
     ] = False,

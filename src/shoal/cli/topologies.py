@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from shoal.cli.commands import Group
 from shoal.cli.completion import complete_toml, complete_topology
 from shoal.cli.descriptions import cluster_text, recipe_text
 from shoal.cli.options import AsJson
@@ -23,34 +22,22 @@ if TYPE_CHECKING:
     from shoal.cluster import Cluster
     from shoal.utils.registry import Chosen
 
-EXAMPLES = """\
-\b
-Examples:
-  shoal show ring --workers 8
-  shoal show base-k-plus-1 --workers 11 --set k=2
-  shoal show graph --workers 4 --set "edges=[[0,1],[1,2],[2,3]]"
-  shoal show fmmd --cluster cluster.toml --bytes "500 MB"
-  shoal show matrices --workers 2 --set file=w.json
-"""
 WORKERS = 8
-SHOW_EXAMPLES = """\
+EXAMPLES = """\
 \b
 Examples:
   shoal show cluster.toml                every device, host and link, with every default
   shoal show fusionllm                   a recipe: its settings, paper and claim
   shoal show ring --workers 8            a topology: its convergence rate and traffic
   shoal show base-k-plus-1 --workers 11 --set k=2
+  shoal show graph --workers 4 --set "edges=[[0,1],[1,2],[2,3]]"
+  shoal show matrices --workers 2 --set file=w.json
   shoal show fmmd --cluster cluster.toml --bytes "500 MB"
 """
 
 
 def add_to(app: typer.Typer) -> None:
-    app.command("show", short_help="Show a topology, a recipe or a cluster file.", epilog=SHOW_EXAMPLES)(show_any)
-    group = typer.Typer(help="Inspect gossip topologies.", cls=Group)
-    group.command("show", short_help="Show a topology's convergence rate and traffic.", epilog=EXAMPLES)(show_any)
-    # A lone command would become the group itself.
-    group.callback()(lambda: None)
-    app.add_typer(group, name="topology", hidden=True)
+    app.command("show", short_help="Show a topology, a recipe or a cluster file.", epilog=EXAMPLES)(show_any)
 
 
 def _show_topology(
@@ -58,7 +45,7 @@ def _show_topology(
         str,
         typer.Argument(
             metavar="NAME",
-            help="A name from `shoal list topology` or package.module:Class; for `shoal show`, also a recipe or file.",
+            help="A name from `shoal list topology`, package.module:Class, a recipe or a cluster file.",
             autocompletion=complete_topology,
         ),
     ],

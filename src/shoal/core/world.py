@@ -54,8 +54,6 @@ class Tag:
         """The span arguments for this tag. Sender and receiver record the same, so their spans can be matched."""
         return {"step": self.step, "part": self.part} if self.part else {"step": self.step}
 
-    told = span_arguments  # the name in earlier releases
-
 
 @dataclass(frozen=True, slots=True)
 class Collective:

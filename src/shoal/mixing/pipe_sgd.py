@@ -16,15 +16,11 @@ Source: Li et al., "Pipe-SGD: A Decentralized Pipelined SGD Framework for Distri
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Iterable, Sequence
-
 import torch
 from torch import Tensor
 
 from shoal.core.state import Block
-from shoal.core.world import Key, Message, Payload, Peer, Tag, Task
-from shoal.errors import Replaced
+from shoal.core.world import Key
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing.all_reduce import AllReduce, Options
 from shoal.utils.finite import finite
@@ -52,13 +48,6 @@ class PipeSGD(AllReduce):
         )
         self._flight[block.key] = self.world.spawn(self._reduce_and_store(block, mine, t), "reduce")
         await self.step(block, scale=await self.gate.scale(block, t))
-
-    async def swap_straight(
-        self, tag: Tag, to: Sequence[Peer], sources: Iterable[Peer], body: Payload
-    ) -> tuple[dict[Peer, Message], Sequence[Task[None]]]:
-        """The name of `swap_direct` in Shoal 0.1."""
-        warnings.warn("swap_straight is now called swap_direct", Replaced, stacklevel=2)
-        return await self.swap_direct(tag, to, sources, body)
 
     async def _reduce_and_store(self, block: Block, wire: Tensor, t: int) -> None:
         await self.reduce(block, wire, t)

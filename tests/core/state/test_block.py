@@ -444,17 +444,6 @@ def test_a_bucket_is_freed_with_its_model() -> None:
     assert bucket() is None
 
 
-def test_released_attribute_names_read_and_write_the_current_ones() -> None:
-    block = blocks_of(Heads(), sgd, bucket_bytes=1)[0]
-    block.met += 2
-    block.shared_version += 1
-    assert (block.met, block.shared_version) == (3, 3)
-    watch = Watch([block])
-    assert block.heard == watch.note_gradient
-    block.heard = None
-    assert block.on_gradient is None
-
-
 def test_a_vector_that_begins_inside_its_storage_is_divided_from_its_own_start() -> None:
     """Such as one that was unpacked in place."""
     (block,) = blocks_of(nn.Linear(3, 2, bias=False), sgd, bucket_bytes=1 << 20)

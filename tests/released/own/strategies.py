@@ -1,4 +1,4 @@
-"""What somebody wrote at every seam by the docs of the release. It stays as it is: others cannot be told to change."""
+"""A user's own strategy of every kind, written as the manual describes."""
 
 # pyright: reportAttributeAccessIssue=false, reportIncompatibleMethodOverride=false
 

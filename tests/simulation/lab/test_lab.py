@@ -204,7 +204,7 @@ def test_nothing_is_left_when_a_lab_ends(own_labs: None) -> None:
 HOLD = """
 import sys, time
 from simulation.lab.hosts import make
-from shoal import lab
+from shoal.simulation import lab
 import subprocess
 with lab.up(make()) as l:
     inside = subprocess.Popen(l.command("h-0", [sys.executable, "-c", "import time; time.sleep(600)"]))
@@ -294,7 +294,7 @@ def test_labs_of_one_cluster_get_names_of_their_own(own_labs: None) -> None:
 WITHOUT_RIGHTS = """
 import json, subprocess, sys
 from simulation.lab.hosts import ECHO, make, said, serving
-from shoal import lab as labs
+from shoal.simulation import lab as labs
 with labs.up(make()) as lab, serving(lab, "h-1", ECHO):
     assert lab.status()["user_namespace"]
     ask = "import socket; s = socket.create_connection(('h-1', 7), 10); s.sendall(b'hello'); print(s.recv(5).decode())"

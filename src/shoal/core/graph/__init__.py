@@ -9,17 +9,7 @@ may cut. There are two kinds (`choice` picks one):
   model's own modules, so it also serves models that cannot be exported faithfully.
 """
 
-from importlib import import_module
-from types import ModuleType
-
 from shoal.core.graph.operators.splitting import split
 from shoal.core.graph.opgraph import Kind, Layer, Op, OpGraph, Region, Value
 
 __all__ = ["Kind", "Layer", "Op", "OpGraph", "Region", "Value", "split"]
-
-
-def __getattr__(name: str) -> ModuleType:
-    """``graph.cuts`` is a released name. It is imported on first use, because it needs torch."""
-    if name != "cuts":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return import_module("shoal.core.graph.operators.cuts")

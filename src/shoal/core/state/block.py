@@ -28,7 +28,6 @@ from shoal.core.state.matrices import as_matrix
 from shoal.core.state.storage import Home, Vectors, home_of
 from shoal.core.world import Key, Owners, Peer
 from shoal.errors import Race, UserError
-from shoal.utils.aliases import attribute_alias
 from shoal.utils.gpu import device_for, norm_in_float64
 from shoal.utils.tensors import held
 from shoal.utils.torch_private import tensor_version
@@ -442,13 +441,6 @@ class Block:
                 f"checkpoint: {self.spec.slices[k].name}: shape {tuple(value.shape)}, this model has {shape}",
                 hint="resume with the model that was saved",
             )
-
-    # The names of earlier releases.
-    met = attribute_alias("shared_version")
-    heard = attribute_alias("on_gradient")
-    make_room = allocate_wire
-    take_back = restore_gradient
-    forget = reset_optimizer
 
 
 def _call_if_alive(method: WeakMethod[Callable[..., None]], *arguments: Any) -> None:

@@ -66,5 +66,3 @@ class Watch:
         complete.add(k)
         if len(complete) == len(block.spec.slices):
             self._ready(block)
-
-    hear = note_gradient  # the name in earlier releases

@@ -142,8 +142,6 @@ class Host:
         """A context in which no expert changes."""
         return self.turns.turn(STILL)
 
-    still = updates_paused  # the name in earlier releases
-
     @property
     def blocks(self) -> list[Block]:
         return [block for _, expert in sorted(self.experts.items()) for block in expert.blocks]
