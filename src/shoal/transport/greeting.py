@@ -5,8 +5,10 @@ Until a client has shown that it belongs to this run, it is untrusted and at mos
 
 from __future__ import annotations
 
+import errno
 import json
 import os
+import socket
 import struct
 from dataclasses import asdict
 from typing import Any
@@ -28,7 +30,25 @@ def reason(error: OSError) -> str:
     """A short description of a connection error."""
     if isinstance(error, TimeoutError):
         return "no answer"
+    if isinstance(error, socket.gaierror):
+        return str(error.strerror)
     return os.strerror(error.errno) if error.errno else str(error)
+
+
+def remedy(error: OSError) -> str:
+    """The likely cause of a connection error, and what to do about it."""
+    open_port = "open that port there (SHOAL_PORT_RANGE sets the ports of workers)"
+    if isinstance(error, TimeoutError):
+        return f"a firewall probably drops the packets: {open_port}"
+    match error.errno:
+        case errno.ECONNREFUSED:
+            return f"nothing listens there, or a firewall rejects the connection: {open_port}"
+        case errno.EACCES | errno.EPERM:
+            return "the caller's own firewall forbids it: allow outgoing connections to that port"
+        case errno.EHOSTUNREACH | errno.ENETUNREACH:
+            return "check the address and both firewalls, set SHOAL_INTERFACE to a common network, or use a VPN"
+        case _:
+            return "another program or version may answer there: check the address, and install one version of Shoal"
 
 
 async def call(wire: Wire, hello: Hello, *, to: Peer) -> str | None:

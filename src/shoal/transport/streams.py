@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+from collections.abc import Mapping
 from contextlib import suppress
 
 from shoal.core.world import Peer
@@ -198,11 +199,7 @@ class Streams:
         port = self._listener.getsockname()[1]
         self._keep(loop.create_task(self._accept(self._listener), name="accept"))
         addresses = await meeting.exchange("streams", json.dumps([meeting.host, port]))
-        calls = [self._call(peer, *json.loads(addresses[peer]), until=until) for peer in meeting.peers if peer < me]
-        outcomes = await asyncio.gather(*calls, return_exceptions=True)
-        for outcome in outcomes:
-            if isinstance(outcome, BaseException):
-                raise outcome
+        await self._call_all({peer: json.loads(addresses[peer]) for peer in meeting.peers if peer < me})
         for peer, arrival in self._arrivals.items():
             try:
                 async with asyncio.timeout_at(until):
@@ -230,12 +227,18 @@ class Streams:
 
     # ---------------------------------------------------------------------------------------------- connecting
 
-    async def _call(self, peer: Peer, host: str, port: int, *, until: float) -> None:
+    async def _call_all(self, addresses: Mapping[Peer, tuple[str, int]]) -> None:
+        calls = [self._call(peer, *address, within=self._meeting.deadline) for peer, address in addresses.items()]
+        for outcome in await asyncio.gather(*calls, return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
+
+    async def _call(self, peer: Peer, host: str, port: int, *, within: float) -> None:
         where = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
         try:
             sock.setblocking(False)
-            async with asyncio.timeout_at(until):
+            async with asyncio.timeout(within):
                 await asyncio.get_running_loop().sock_connect(sock, (host, port))
                 wire = await open_wire(sock, self._key, is_server=False)
                 refused = await greeting.call(wire, self._meeting.hello, to=peer)
@@ -243,10 +246,9 @@ class Streams:
                 raise PeerLost(peer, 0, f"refused this peer, {self._meeting.hello.peer!r}, at {where}: {refused}")
         except BaseException as error:
             sock.close()
-            if isinstance(error, TimeoutError):
-                raise PeerLost(peer, 0, f"no answer at {where} within {self._meeting.deadline:g} s") from None
             if isinstance(error, OSError):
-                raise PeerLost(peer, 0, f"cannot be reached at {where}: {greeting.reason(error)}") from None
+                why = f"cannot be reached at {where}: {greeting.reason(error)}; {greeting.remedy(error)}"
+                raise PeerLost(peer, 0, why) from None
             raise
         self._connect(peer, wire)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from datetime import UTC, datetime
 from functools import partial
 
 from shoal.analysis.probe.describe import to_cluster
@@ -12,6 +11,8 @@ from shoal.analysis.probe.figures import Survey
 from shoal.analysis.probe.host_facts import about_me, find_device
 from shoal.analysis.probe.measure import Spec
 from shoal.analysis.probe.messages import hear, tell
+from shoal.analysis.probe.pairs import TRANSPORT
+from shoal.analysis.probe.ping import wall_clock
 from shoal.analysis.probe.protocol import Progress, survey
 from shoal.cluster import roofline_s
 from shoal.core.world import Peer, World
@@ -37,7 +38,9 @@ def take_part(
 
     async def program(world: World) -> tuple[Survey | None, str]:
         about = about_me(device)
-        found = await survey(world, about, spec.settings, names=spec.names, wall=_wall, tell_progress=tell_progress)
+        found = await survey(
+            world, about, spec.settings, names=spec.names, wall=wall_clock, tell_progress=tell_progress
+        )
         if found is None:
             return None, (await hear(world, world.peers[0], SITE, 0, within=spec.settings.patience))["site"]
         sites = _sites_across_hosts(found, spec) or [""] * len(world.peers)
@@ -51,6 +54,7 @@ def take_part(
         me=me,
         peers=spec.peers,
         device=device,
+        transport=TRANSPORT,
         threads=spec.threads,
         wait_deadline=spec.settings.patience,
         seconds=None if pace is None else (lambda work: roofline_s(work.flops, work.touched_bytes, *pace)),
@@ -74,7 +78,3 @@ def _sites_across_hosts(found: Survey, spec: Spec) -> list[str]:
     sites = {name: site_in(cluster, name, gloo=False, trusted=True).name for name in found.devices}
     places = {(sites[name], facts.kind, facts.host) for name, facts in devices.items()}
     return [*sites.values()] if len({place[:2] for place in places}) < len(places) else []
-
-
-def _wall() -> float:
-    return datetime.now(UTC).timestamp()

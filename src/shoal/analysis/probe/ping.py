@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
 from statistics import median, quantiles
 from typing import Any
 
@@ -20,6 +21,11 @@ WITHIN = 60.0
 _IQR = 1.349  # interquartile range of a standard normal distribution
 
 Clock = Callable[[], float]
+
+
+def wall_clock() -> float:
+    """The `Clock` of a real process."""
+    return datetime.now(UTC).timestamp()
 
 
 async def ping(world: World, to: Peer, number: int, settings: Settings, wall: Clock | None) -> dict[str, Any]:

@@ -105,7 +105,9 @@ def join(
         folders = usual_folders(*shared)
         return join_round(store, number, size, value=message, deadline=deadline, secret=where.secret, folders=folders)
     except DistError as error:
-        raise PeerLost("rank 0", 0, f"no store answered at {where} within {deadline:g} s") from error
+        hint = "check MASTER_ADDR, and open that port in the first machine's firewall"
+        why = f"no store answered rank {number} at {where} within {deadline:g} s; {hint}"
+        raise PeerLost("rank 0", 0, why) from error
 
 
 def coordinator_of(joined: Round, where: Coordinator) -> Coordinator:
