@@ -61,7 +61,7 @@ def test_nobody_at_the_other_end(shoal: Shoal) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
     ran = shoal("doctor", "--peer", f"127.0.0.1:{port}")
-    assert ran.status == 1 and "refused the connection" in ran.out
+    assert ran.status == 1 and "Connection refused" in ran.out
 
 
 @pytest.mark.parametrize(
@@ -102,15 +102,16 @@ def test_a_listener_is_tested_and_ends_with_ctrl_c(shoal: Shoal) -> None:
             "path",
             "clocks",
             "reverse path",
-            "packets",
+            "version",
             "bandwidth",
         }
+        events = [json.loads(process.stdout.readline())["text"] for _ in range(2)]
         process.send_signal(signal.SIGINT)
         out, err = process.communicate(timeout=60)
     finally:
         process.kill()
-    assert (process.returncode, err) == (130, "")
-    assert [json.loads(line)["text"] for line in out.splitlines()] == ["127.0.0.1 connected", "127.0.0.1 is done"]
+    assert (process.returncode, out, err) == (130, "", "")
+    assert events == ["127.0.0.1 connected", "127.0.0.1 is done"]
 
 
 def test_listening_says_what_to_type_and_ends_by_itself(shoal: Shoal) -> None:

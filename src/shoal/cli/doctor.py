@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -88,9 +88,7 @@ def doctor(
         for finding in findings:
             show(finding)
     elif peer is not None:
-        import asyncio
-
-        asyncio.run(_show_all(_test_path(peer), show))
+        _test_path(peer, show)
     else:
         for finding in _examine(job, master, runs or Path("runs")):
             show(finding)
@@ -132,21 +130,12 @@ def _printer(as_json: bool) -> Callable[[Finding], None]:
     return colour if console.is_terminal else lambda finding: echo(finding.line())
 
 
-async def _show_all(findings: AsyncIterator[Finding], show: Callable[[Finding], None]) -> None:
-    async for finding in findings:
-        show(finding)
+def _test_path(peer: str, show: Callable[[Finding], None]) -> None:
+    from shoal.analysis.doctor import check_path, parse_endpoint
+    from shoal.utils.system import runner
 
-
-def _test_path(peer: str) -> AsyncIterator[Finding]:
-    import os
-
-    from shoal.analysis.doctor import Offer, check_path, parse_endpoint
-    from shoal.runtime.worlds import process_addresses as addresses
-
-    offer = Offer(
-        setting=os.environ.get(addresses.INTERFACE), ports=addresses.port_range(os.environ.get(addresses.PORT_RANGE))
-    )
-    return check_path(parse_endpoint(peer, key="--peer"), offer=offer)
+    with runner() as loop:
+        loop.run(check_path(parse_endpoint(peer, key="--peer"), show))
 
 
 def _examine(job: Path | None, master: str | None, runs: Path) -> Iterator[Finding]:
@@ -185,12 +174,12 @@ def _examine(job: Path | None, master: str | None, runs: Path) -> Iterator[Findi
 
 def _listen(listen: str, lasting: float | None, as_json: bool) -> None:
     """Answer path tests until Ctrl-C, or for `lasting` seconds."""
-    import asyncio
     import os
 
     from shoal.analysis.doctor import serve
     from shoal.analysis.doctor.endpoint import parse_listening
     from shoal.analysis.doctor.network import Network
+    from shoal.utils.system import runner
 
     at = parse_listening(listen, key="--listen")
 
@@ -207,4 +196,5 @@ def _listen(listen: str, lasting: float | None, as_json: bool) -> None:
         also = f" (or {', '.join(str(endpoint) for endpoint in known[1:])})" if known[1:] else ""
         tell("listening", f"listening; on the other machine type: {command}{also}", peers=[str(e) for e in known])
 
-    asyncio.run(serve(at, lasting=lasting, on_ready=ready, on_event=lambda text: tell("event", text)))
+    with runner() as loop:
+        loop.run(serve(at, lasting=lasting, on_ready=ready, on_event=lambda text: tell("event", text)))

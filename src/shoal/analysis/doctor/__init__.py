@@ -12,15 +12,13 @@ from shoal.analysis.doctor.finding import Finding
 from shoal.analysis.doctor.fit import check_job, workers_here
 from shoal.analysis.doctor.launchers import check_launcher
 from shoal.analysis.doctor.listener import serve
-from shoal.analysis.doctor.path import Limits, Offer, check_path
+from shoal.analysis.doctor.path import check_path
 from shoal.analysis.doctor.ports import check_ports
 from shoal.analysis.doctor.system import check_system
 
 __all__ = [
     "Endpoint",
     "Finding",
-    "Limits",
-    "Offer",
     "check_addresses",
     "check_clock",
     "check_devices",

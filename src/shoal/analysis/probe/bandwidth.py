@@ -39,7 +39,7 @@ async def send_chunks(world: World, to: Peer, number: int, round_trip: float, se
         nonlocal size, stopped
         while not stopped:
             told = await hear(world, to, STEER, number, within=within)
-            size, stopped = told["size"], told["stop"]
+            size, stopped = min(told["size"], LARGEST_BYTES), told["stop"]
 
     listening = world.spawn(listen(), "probe steering")
     in_flight: deque[Task[None]] = deque()
