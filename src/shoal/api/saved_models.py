@@ -103,8 +103,6 @@ class _Loaded:
         if commit is None:
             folder = stored(self._save_base, runs, self._name, earlier=earlier, lasting=self._lasting_in_base)
             path, base_name = str(folder), str(folder.resolve())
-            if resumed is not None and folder == earlier:
-                settings = _as_resumed(settings, resumed)
         else:
             path = base_name = base.name_or_path
         if base is not self._model:
@@ -161,15 +159,6 @@ class _Loaded:
 def _lasting_in_adapter(name: str, values: Tensor) -> Tensor:
     """The factors that begin at zero. They are equal only for new adapters, or for the same trained one."""
     return values if "lora_B" in name or "lora_embedding_A" in name else values[:0]
-
-
-def _as_resumed(settings: Mapping[str, Any], resumed: Job) -> dict[str, Any]:
-    """Without the keys that the `resumed` run lacks: earlier releases did not derive them from the model."""
-    from shoal.job.paths import value_of
-
-    if lacking := [key for key in settings if value_of(resumed, key) is None]:
-        warnings.warn(f"the run began without the model's {lacking[0]}, and goes on so", Notice, stacklevel=2)
-    return {key: value for key, value in settings.items() if key not in lacking}
 
 
 def _base_of(model: Any) -> Any:

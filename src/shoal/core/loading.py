@@ -302,8 +302,7 @@ def with_steps(job: Job) -> Job:
     """
     if job.run.epochs is None:
         return job
-    flags = job.source.flags
-    if ("run", "steps") in flags and ("run", "epochs") not in flags:
+    if job.source.is_typed(("run", "steps")) and not job.source.is_typed(("run", "epochs")):
         return job.with_values({"run.epochs": None})
     train = load_corpus(job).train
     if getattr(train, "in_order", False):

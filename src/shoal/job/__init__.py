@@ -1,7 +1,7 @@
 """The job file, ``job.toml``: model, data, optimizer and training strategies."""
 
 from shoal.job.data import Data
-from shoal.job.job import Job, dump, load, template, validate_options
+from shoal.job.job import Job, dump, load, template, validate_options, with_default_options
 from shoal.job.model import Model
 from shoal.job.tables import AUTO, Batch, Mix, Optim, Run, Schedule, Simulate
 
@@ -20,4 +20,5 @@ __all__ = [
     "load",
     "template",
     "validate_options",
+    "with_default_options",
 ]

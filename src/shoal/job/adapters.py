@@ -41,7 +41,8 @@ def continuing(source: Source, adapter: Path, base: Path) -> Source:
         data.pop("tokenizer", None)
         data |= {"tokenizer": str(adapter)} if any((adapter / name).is_file() for name in _TOKENIZER_MARKERS) else {}
     model["pretrained"] = _base_model(source, str(saved.get("base_model_name_or_path") or ""), adapter, base)
-    model.pop("revision", None)
+    if "initial" not in model.get("adapt", {}):  # otherwise a run has stored the base model's revision
+        model.pop("revision", None)
     model |= {"revision": saved["revision"]} if saved.get("revision") else {}
     model["adapt"] = _settings(model.get("adapt", {}), saved) | {"name": "lora", "initial": str(adapter)}
     return replace(source, raw=raw)

@@ -38,6 +38,8 @@ from shoal.utils.units import FILE, WrongValueError
 
 FUSED_PASS_TOKENS = 4096
 """The least tokens of a default micro-batch under ``model.kernels = "fused"``."""
+OPTION_TABLES = {"optim": "optimizer", "mixing": "mixing", "planners": "plan", "compress": "compress"}
+"""Extension point → the table with its options, for those that the results of a run depend on."""
 _TEMPLATE_HEAD = """\
 What to train, how, and for how long. Every key is optional and is shown with its default.
 Quantities carry their unit: "15 s", "4 MiB". A commented-out key shows an example.
@@ -74,6 +76,12 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
     compress: Compression = Field(default_factory=Compression)
     run: Run = Field(default_factory=Run)
     simulate: Simulate = Field(default_factory=Simulate)
+    defaults: dict[str, dict[str, dict[str, Any]]] | None = Field(
+        default=None,
+        examples=[{"optimizer": {"adamw": {"betas": [0.9, 0.999]}}}],
+        description="Written into a run's job: by table and strategy, the values of the options that were not given."
+        " They take the place of the strategy's own defaults.",
+    )
 
     _source: Source | None = PrivateAttr(None)
     _options: dict[str, BaseModel] | None = PrivateAttr(None)
@@ -300,7 +308,7 @@ def validate_options(job: Job) -> dict[str, BaseModel]:
         wrong = _name_problems(job, seam, ".".join(at if isinstance(chosen, str) else (*at, "name")), name)
         problems += wrong
         try:
-            options = None if wrong else registry.options(seam, chosen, context=FILE if job.source.file else None)
+            options = None if wrong else _options_of(job, seam, chosen)
         except ValidationError as failed:
             problems += job.source.problems(
                 failed, type(job), at=job.place(at), options=registry.options_model(seam, name)
@@ -310,6 +318,38 @@ def validate_options(job: Job) -> dict[str, BaseModel]:
                 validated[seam] = options
     check(problems, file=job.source.file)
     return validated
+
+
+def _options_of(job: Job, seam: str, chosen: registry.Chosen) -> BaseModel | None:
+    """Those of `Job.defaults` that are still the strategy's own stay unset."""
+    context = FILE if job.source.file else None
+    options = registry.options(seam, chosen, context=context)
+    name, given = registry.split(chosen)
+    recorded = (job.defaults or {}).get(OPTION_TABLES.get(seam, ""), {}).get(name)
+    if options is None or not recorded:
+        return options
+    known = type(options).model_fields.keys() - given.keys()
+    current = _default_options(options)
+    changed = {key: value for key, value in recorded.items() if key in known and value != current.get(key)}
+    return registry.options(seam, {"name": name, **changed, **given}, context=FILE) if changed else options
+
+
+def _default_options(options: BaseModel) -> dict[str, Any]:
+    """Those of the `options` that were not given, as a job file would have them."""
+    return options.model_dump(mode="json", context=FILE, exclude=options.model_fields_set, exclude_none=True)
+
+
+def with_default_options(job: Job) -> Job:
+    """`job` with the `Job.defaults` of those of its strategies that are part of Shoal."""
+    defaults = dict[str, dict[str, dict[str, Any]]]()
+    for part in job.by_mixing:
+        for seam, table in OPTION_TABLES.items():
+            name = getattr(part, table).name
+            if seam in part.options and ":" not in name:
+                recorded = (job.defaults or {}).get(table, {}).get(name, {})
+                if values := _default_options(part.options[seam]) | recorded:
+                    defaults.setdefault(table, {}).setdefault(name, {}).update(values)
+    return job.with_values({"defaults": defaults or None})
 
 
 def _name_problems(job: Job, seam: str, key: str, name: str) -> list[UserError]:

@@ -41,11 +41,12 @@ class Prompt:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobWritten:
-    """The job that was chosen for a model and its data."""
+    """The job that was chosen for a model and its data, or with `is_stored` that of the run which is resumed."""
 
     file: Path
     settings: Sequence[Setting]
     preview: Preview
+    is_stored: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

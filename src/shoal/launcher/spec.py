@@ -9,13 +9,16 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from shoal.errors import UserError
 from shoal.runtime.members.local_network import PUBLIC_RELAY
 from shoal.utils import limits
 from shoal.utils.system import command_line
 from shoal.utils.units import bandwidth, byte_count, parse_option, seconds
+
+if TYPE_CHECKING:
+    from shoal.runtime.preparation.stored_runs import Request
 
 RUNS = Path("runs")
 INVITE_FOR = "24h"
@@ -30,11 +33,16 @@ _URL_SCHEMES = ("https://", "http://")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobSource:
-    """A job file or, to resume it, a run's folder."""
+    """A job file or, to resume it, a run's folder.
+
+    Args:
+        request: the job and its run, if the launcher has chosen them for ``finetune`` or ``pretrain``.
+    """
 
     path: Path
     recipe: str | None = None
     cluster: Path | None = None
+    request: Request | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -88,8 +88,11 @@ class Terminal(ExitStack):
     def _show_job(self, job: events.JobWritten) -> None:
         from shoal.runtime.preparation.job_writing import describe
 
-        echo("\n".join(describe(job.settings, job.file)))
-        job.preview.show()
+        if job.is_stored:
+            echo(f"resuming {job.file.parent}, with the settings in its {job.file.name}")
+        else:
+            echo("\n".join(describe(job.settings, job.file)))
+            job.preview.show()
         self._silence = Silence()
 
     def _open_display(self, progress: Progress) -> None:

@@ -81,7 +81,7 @@ class Source:
         file: the path as the user gave it; empty if the tables come from no file.
         raw: its content, overrides included.
         lines: path of every key → line.
-        flags: path of every key that was set on the command line → the flag, as typed.
+        flags: path of every key that is not from the file → the flag as it was typed, or the file that it is from.
     """
 
     file: str = ""
@@ -144,12 +144,17 @@ class Source:
         value = self.value(path) if shown else None
         if is_table(value) or len(str(value)) > 80:
             value = None
-        flag = self._flag(path)
+        flag = self.flag(path)
         line = None if flag else self.line(path)
         file = flag or self.file or None
         return UserError(problem, hint=hint, file=file, key=dotted(path), value=value, line=line)
 
-    def _flag(self, path: KeyPath) -> str | None:
+    def is_typed(self, path: KeyPath) -> bool:
+        """Whether the command line has set exactly this key."""
+        return self.flags.get(path, "").startswith("--set ")
+
+    def flag(self, path: KeyPath) -> str | None:
+        """The entry of `flags` for `path`, or for the nearest enclosing table that has one."""
         return next((self.flags[path[:n]] for n in range(len(path), 0, -1) if path[:n] in self.flags), None)
 
     def line(self, path: KeyPath) -> int | None:
@@ -198,7 +203,7 @@ class Source:
                 path = (*path, *key_path(wrong.key))
             by_path.setdefault(path, []).append(_Detail(path, kind, error["msg"], context))
         details = [detail for rivals in by_path.values() for detail in _without_duplicates(rivals)]
-        return sorted(details, key=lambda detail: 0 if self._flag(detail.path) else self.line(detail.path) or 0)
+        return sorted(details, key=lambda detail: 0 if self.flag(detail.path) else self.line(detail.path) or 0)
 
     def _to_error(
         self, detail: _Detail, model: type[BaseModel], options: type[BaseModel] | None, depth: int

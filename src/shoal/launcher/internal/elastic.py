@@ -17,10 +17,12 @@ from shoal.launcher.events import Emit, Note, Phase, Prompt, phase
 from shoal.launcher.internal import connecting, running
 from shoal.launcher.internal.notifier import MembershipNotifier
 from shoal.launcher.internal.recording import Recorder, Session
+from shoal.launcher.internal.requests import request_of
 from shoal.launcher.internal.resources import limits_of
 from shoal.launcher.invitation_texts import reply_text
-from shoal.launcher.job_settings import PLANNING, all_overrides, function_name
-from shoal.launcher.spec import Elastic, JobSource, JoinSource, LaunchSpec
+from shoal.launcher.job_settings import PLANNING, function_name
+from shoal.launcher.relay_consent import with_consent
+from shoal.launcher.spec import Elastic, JoinSource, LaunchSpec
 from shoal.runtime.elastic.closing import NOTHING_TO_END
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.lending.dispatcher import Dispatcher
@@ -45,22 +47,24 @@ from shoal.utils.units import show_bandwidth
 
 def host(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
     """Start or resume the run, and emit an invitation once others can join. Returns the exit status."""
-    source = spec.source
     placement = spec.placement
-    assert isinstance(source, JobSource) and isinstance(placement, Elastic)
+    assert isinstance(placement, Elastic)
+    with phase(emit, PLANNING):
+        request = request_of(spec)
+    loan_relays = Loans().relays_in_use()
+    if spec.resume and (request.folder is None or request.moves):  # it has no stored way in after all
+        placement = with_consent(placement, emit, asks=loan_relays is None)
     reach, relay = connecting.reach_of(placement)
     with phase(emit, PLANNING) as tell:
         if relay:
             tell(0, 0, "contacting the relay")
         prepared = hosting.begin(
-            source.path,
+            request,
             label=placement.name,
-            overrides=all_overrides(source.path, spec.session_overrides, steps=spec.steps, recipe=source.recipe),
             workers=spec.resources.workers,
             runs=spec.runs,
-            resume=spec.resume,
             relay=relay,
-            loan_relays=Loans().relays_in_use(),
+            loan_relays=loan_relays,
             reserved=placement.reserved,
             reach=reach,
             resources=limits_of(spec.resources),

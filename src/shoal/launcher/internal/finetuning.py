@@ -5,53 +5,63 @@ from __future__ import annotations
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from shoal.analysis.report.samples import Preview
 from shoal.core import loading
 from shoal.errors import Notice, UserError
+from shoal.job.given import Given, as_overrides
 from shoal.launcher import questions
 from shoal.launcher.events import Emit, JobWritten, Prompt, phase
+from shoal.launcher.internal.requests import machine_options, repeated, request_of
 from shoal.launcher.job_settings import function_name
 from shoal.launcher.spec import Elastic, FinetuneSource, JobSource, LaunchSpec
 from shoal.runtime.preparation import finetuning, job_writing, model_kinds, prepare
+from shoal.runtime.preparation.choices.draft import Draft
 from shoal.runtime.preparation.choices.sequence import SEQUENCE, Shortfall, shortfall_of
-from shoal.utils import toml
+from shoal.runtime.preparation.stored_runs import Request
+from shoal.utils.files import Source
+from shoal.utils.units import FILE
 
+READING = "reading the data and the model's configuration"
 ANSWER_S = 120.0
 """Without an answer by then, the user has left, and the run does not start."""
 
 
 def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
-    """Choose a job and write its file, which then has all overrides of `spec`.
+    """The launch of the run that `spec` resumes, or else of a job file that is chosen and has all its overrides.
 
     Raises:
         UserError: the model, the data or a setting cannot be used.
     """
     source = spec.source
     assert isinstance(source, FinetuneSource)
-    is_hosted = isinstance(spec.placement, Elastic)
     model_kinds.check_weights(source.model)
-    with phase(emit, "reading the data and the model's configuration"):
+    model_kinds.check_path(source.model)
+    overrides = [*_overrides_of(source, spec.steps), *spec.overrides]
+    with phase(emit, READING):
+        typed = finetuning.typed_draft(source.model, source.data, overrides, private=source.private)
+        request = repeated(spec, typed, machine_options(spec))
+    if request is not None:
+        return with_stored_job(spec, request, emit)
+    with phase(emit, READING):
         settings = finetuning.choose(
             source.model,
             source.data,
-            [*_overrides_of(source, spec.steps), *spec.overrides],
-            shares_data=is_hosted and not source.private,
+            overrides,
+            shares_data=isinstance(spec.placement, Elastic) and not source.private,
             private=source.private,
             workers=spec.resources.workers,
             memory_bytes=spec.resources.memory_bytes,
-            resumed_in=spec.runs if spec.resume else None,
             class_names=source.class_names,
             options=spec.finetune_words(),
             starts=not source.dry_run,
         )
-    written = with_written_job(spec, settings, emit, command="finetune", dry_run=source.dry_run)
+    written = with_written_job(spec, settings, machine_options(spec), emit, command="finetune", dry_run=source.dry_run)
     is_default = any(setting.key == SEQUENCE and setting.reason for setting in settings)
-    job = finetuning.chosen_job(settings)
-    if shortfall := shortfall_of(job):
-        resumes = spec.resume and finetuning.stored_jobs_of(job, spec.runs, hosted=is_hosted or source.private)
-        if is_default and not (source.dry_run or resumes):
+    if shortfall := shortfall_of(finetuning.chosen_job(settings)):
+        if is_default and not source.dry_run:
             _confirm(shortfall, emit)
         else:
             warnings.warn(str(shortfall), Notice, stacklevel=2)
@@ -73,9 +83,15 @@ def _confirm(shortfall: Shortfall, emit: Emit) -> None:
 
 
 def with_written_job(
-    spec: LaunchSpec, settings: Sequence[job_writing.Setting], emit: Emit, *, command: str, dry_run: bool
+    spec: LaunchSpec,
+    settings: Sequence[job_writing.Setting],
+    options: Mapping[str, Any],
+    emit: Emit,
+    *,
+    command: str,
+    dry_run: bool,
 ) -> LaunchSpec:
-    """Write the job that `command` has chosen, and return the launch of its file."""
+    """Write the job that `command` has chosen, and return the launch of its file. `options` are as in `Given`."""
     with phase(emit, "checking the job"):
         job = finetuning.chosen_job(settings)
         preview = Preview.of(job)
@@ -84,10 +100,30 @@ def with_written_job(
             prepare.check_task(job)
     file = job_writing.write_job(settings, command)
     emit(JobWritten(file=file, settings=settings, preview=preview))
+    written = replace(spec, source=JobSource(path=file), overrides=(), steps=None)
+    if dry_run:
+        return written
+    typed = {setting.key: setting.value for setting in settings if not setting.reason}
+    return _with_request(written, file, request_of(written, Given(typed=typed, options=options)))
+
+
+def with_stored_job(spec: LaunchSpec, request: Request, emit: Emit) -> LaunchSpec:
+    """The launch of the run that a repeated command has found."""
+    assert request.folder is not None
+    job = request.job
+    with phase(emit, "checking the job"):
+        preview = Preview.of(job)
+    settings = Draft(Source(raw=job.model_dump(context=FILE, exclude_none=True))).settings()
+    emit(JobWritten(file=request.folder.job, settings=settings, preview=preview, is_stored=True))
+    return _with_request(replace(spec, overrides=(), steps=None), request.folder.root, request)
+
+
+def _with_request(spec: LaunchSpec, path: Path, request: Request) -> LaunchSpec:
     resources = spec.resources
-    if not isinstance(spec.placement, Elastic) and resources.workers is None:
-        resources = replace(resources, workers=finetuning.default_workers(settings))
-    return replace(spec, source=JobSource(path=file), resources=resources, overrides=(), steps=None)
+    options = request.given.options
+    if not (isinstance(spec.placement, Elastic) or options.get("workers") or options.get("cluster")):
+        resources = replace(resources, workers=finetuning.default_workers(request.job))
+    return replace(spec, source=JobSource(path=path, request=request), resources=resources)
 
 
 def _overrides_of(source: FinetuneSource, steps: int | None) -> list[str]:
@@ -100,11 +136,6 @@ def _overrides_of(source: FinetuneSource, steps: int | None) -> list[str]:
         **_reward_settings(source.rewards),
     }
     return as_overrides(values)
-
-
-def as_overrides(values: Mapping[str, Any]) -> list[str]:
-    """Those of the `values` of job keys that are given, as for ``--set``."""
-    return [f"{key}={toml.inline(value)}" for key, value in values.items() if value is not None]
 
 
 def _reward_settings(rewards: Sequence[str]) -> dict[str, Any]:

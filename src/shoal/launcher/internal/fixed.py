@@ -11,12 +11,13 @@ from shoal.errors import UserError
 from shoal.launcher.events import Advice, Emit, phase
 from shoal.launcher.internal import running
 from shoal.launcher.internal.recording import Session
+from shoal.launcher.internal.requests import request_of, world_of
 from shoal.launcher.internal.resources import limits_of
-from shoal.launcher.job_settings import PLANNING, all_overrides, settled
+from shoal.launcher.job_settings import PLANNING, settled
 from shoal.launcher.spec import JobSource, Lab, LaunchSpec, Managed, Simulation
 from shoal.runtime.preparation.prepare import Prepared, prepare
-from shoal.runtime.preparation.resuming import COMMANDS, World, interrupted_step
 from shoal.runtime.preparation.slots import Slot
+from shoal.runtime.preparation.stored_runs import COMMANDS, interrupted_step
 from shoal.runtime.processes.external.ranks import RankInfo, as_started
 from shoal.runtime.processes.forkserver import ForkServer
 from shoal.runtime.worker import RunFolder
@@ -34,7 +35,7 @@ def train(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
     """Run the job on this machine, and return the exit status."""
     prepared = _prepare(spec, emit)
     command = spec.resume_command(prepared.folder.root, serves=prepared.job.run.serve)
-    session = Session(emit=emit, world=_world_of(spec), command=command)
+    session = Session(emit=emit, world=world_of(spec), command=command)
     match spec.placement:
         case Lab(name=name, faults=faults, pace=pace):
             script = _fault_script(faults, prepared, elastic=False)
@@ -56,18 +57,8 @@ def train_as_rank(spec: LaunchSpec, emit: Emit, rank: RankInfo) -> int:
     if not isinstance(spec.placement, Managed):
         command = as_started(command, rank)
     session = Session(emit=emit, world="processes", command=command, steps=spec.steps)
-    home = job_file_of(spec.source.path).parent
+    home = job_file_of(spec.source.path).parent if spec.source.request is None else Path()
     return running.as_rank(rank, partial(_prepare, spec, emit), home, spec.runs, session)
-
-
-def _world_of(spec: LaunchSpec) -> World:
-    match spec.placement:
-        case Lab():
-            return "lab"
-        case Simulation():
-            return "virtual"
-        case _:
-            return "processes"
 
 
 def _prepare(
@@ -82,13 +73,11 @@ def _prepare(
     simulation = spec.placement if isinstance(spec.placement, Simulation) else Simulation()
     with phase(emit, PLANNING) as tell:
         prepared = prepare(
-            source.path,
-            overrides=all_overrides(source.path, spec.session_overrides, steps=spec.steps, recipe=source.recipe),
+            request_of(spec),
             cluster_file=source.cluster,
             workers=spec.resources.workers,
             runs=spec.runs,
-            resume=spec.resume,
-            world=_world_of(spec),
+            world=world_of(spec),
             elastic=simulation.elastic,
             used=used,
             slots=slots,
@@ -114,7 +103,7 @@ def _mention_earlier_run(spec: LaunchSpec, emit: Emit, new: RunFolder) -> None:
         emit(Advice(f"nothing to resume in {runs}: starting at the first step"))
     for before in new.newest_first(runs.parent, runs.name)[1:2]:
         if steps := interrupted_step(before):
-            command = f"shoal {COMMANDS[_world_of(spec)]} {quoted(str(before.root))} --resume"
+            command = f"shoal {COMMANDS[world_of(spec)]} {quoted(str(before.root))} --resume"
             hint = f"to resume it instead, press Ctrl-C twice and type: {command}"
             emit(Advice(f"{before.root} was interrupted, with a checkpoint at step {steps:,}; {hint}"))
 

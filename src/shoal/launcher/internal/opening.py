@@ -25,7 +25,8 @@ def opening_lines(prepared: Prepared, *, real: bool) -> list[str]:
         parts.append(own_precision(prepared.job, prepared.cluster))
     if real:
         parts.append(_devices(prepared))
-    return [f"run in {prepared.folder.root}: {', '.join(parts)}", *_plan_lines(prepared), *codec_lines(prepared.plan)]
+    first = f"run in {prepared.folder.root}: {', '.join(parts)}"
+    return [first, *prepared.notes, *_plan_lines(prepared), *codec_lines(prepared.plan)]
 
 
 def _devices(prepared: Prepared) -> str:

@@ -1,22 +1,62 @@
-"""Turns the launch of a corpus into the launch of a job file."""
+"""Turns the launch of a corpus into the launch of a job file, or of the run that it resumes."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+import warnings
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
 
 from shoal.analysis.predict.pretraining import Predicted, step_time_here
 from shoal.cluster.cards import named_cards, uplink_of
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
+from shoal.job.given import Given, as_overrides
 from shoal.launcher.events import Emit, Note, phase
-from shoal.launcher.internal.finetuning import as_overrides, with_written_job
-from shoal.launcher.spec import Elastic, LaunchSpec, Placement, PretrainSource
-from shoal.runtime.preparation.pretraining.choice import choose
-from shoal.runtime.preparation.pretraining.dial import dial_of
-from shoal.utils.text import plural, roughly
+from shoal.launcher.internal.finetuning import with_stored_job, with_written_job
+from shoal.launcher.internal.requests import machine_options, repeated
+from shoal.launcher.spec import UPLINK, Elastic, LaunchSpec, PretrainSource
+from shoal.runtime.preparation.choices.draft import Draft
+from shoal.runtime.preparation.pretraining import continuation
+from shoal.runtime.preparation.pretraining.choice import choose, typed_draft
+from shoal.runtime.preparation.pretraining.dial import Dial, StepTime, dial_of, filling, run_seconds
+from shoal.runtime.preparation.stored_runs import Request
+from shoal.utils.text import count, plural, roughly
+
+TIMING_OPTIONS = ("time_s", "cards", "uplink")
+"""Those of `Given.options` from which the length of a timed run follows."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Machines:
+    """The `cards` that a run is timed for; none for this machine."""
+
+    cards: list[str]
+    uplink: str
+    step_time: StepTime
+
+    @classmethod
+    def of(cls, spec: LaunchSpec, options: Mapping[str, Any]) -> _Machines:
+        cards = named_cards(options.get("cards", ()), key="--card")
+        uplink = options.get("uplink", UPLINK)
+        placement = spec.placement
+        if isinstance(placement, Elastic) and placement.upload_limit and placement.upload_bytes_per_s:
+            uplink = min(uplink, placement.upload_limit, key=uplink_of)
+        if cards:
+            step_time = Predicted(cards, uplink_of(uplink))
+        else:
+            step_time = step_time_here(spec.resources.threads, spec.resources.workers)
+        return cls(cards=[card.name for card in cards], uplink=uplink, step_time=step_time)
+
+    def expectation(self, seconds: float) -> Note:
+        machines = f"{plural(len(self.cards), 'card')} with uplinks of {self.uplink}" if self.cards else "this machine"
+        basis = "predicted from published speeds" if isinstance(self.step_time, Predicted) else "from a trial step"
+        text = f"expected time: {roughly(seconds)} on {machines}, {basis}"
+        return Note(text, {"kind": "expected", "seconds": seconds, "cards": self.cards})
 
 
 def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
-    """Choose a job and write its file, which then has all overrides of `spec`.
+    """The launch of the run that `spec` resumes, or else of a job file that is chosen and has all its overrides.
 
     Raises:
         UserError: the data, the dial or a setting cannot be used.
@@ -24,43 +64,90 @@ def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
     source = spec.source
     assert isinstance(source, PretrainSource)
     dial = dial_of(size=source.size, time=source.time, tokens=source.tokens)
-    lengths = {"--tokens": source.tokens, "--epochs": source.epochs, "--steps": spec.steps}
-    if len(given := [flag for flag, value in lengths.items() if value is not None]) > 1:
-        raise UserError(f"{given[0]} sets the length already", key=given[1], hint="leave one of them out")
-    cards = named_cards(source.cards, key="--card")
-    uplink = _slowest_uplink(source, spec.placement)
-    if cards:
-        step_time = Predicted(cards, uplink_of(uplink))
-    else:
-        step_time = step_time_here(spec.resources.threads, spec.resources.workers)
+    if len(lengths := _typed_lengths(spec, source)) > 1:
+        raise UserError(f"{lengths[0]} sets the length already", key=lengths[1], hint="leave one of them out")
+    timing = {"time_s": dial.time_s, "cards": list(source.cards), "uplink": source.uplink != UPLINK and source.uplink}
+    options = machine_options(spec) | {name: value for name, value in timing.items() if value}
+    machines = _Machines.of(spec, options)
     values = {
         "data.validation": list(source.validation) or None,
         "data.tokenizer": source.tokenizer,
         "run.epochs": source.epochs,
         "run.steps": spec.steps,
     }
-    with phase(emit, "reading the corpus"):
-        choice = choose(
-            source.data,
-            [*as_overrides(values), *spec.overrides],
-            dial,
-            step_time,
-            runs=spec.runs,
-            hosted=isinstance(spec.placement, Elastic),
-            resume=spec.resume,
-        )
+    overrides = [*as_overrides(values), *spec.overrides]
+    is_hosted = isinstance(spec.placement, Elastic)
     if isinstance(spec.placement, Elastic):  # a club is too large for everybody to invite and expel
         spec = replace(spec, placement=replace(spec.placement, reserved=True))
-    spec = with_written_job(spec, choice.settings, emit, command="pretrain", dry_run=source.dry_run)
-    if choice.seconds is not None:
-        machines = f"{plural(len(cards), 'card')} with uplinks of {uplink}" if cards else "this machine"
-        basis = "predicted from published speeds" if isinstance(step_time, Predicted) else "from a trial step"
-        text = f"expected time: {roughly(choice.seconds)} on {machines}, {basis}"
-        emit(Note(text, {"kind": "expected", "seconds": choice.seconds, "cards": [card.name for card in cards]}))
+    with phase(emit, "reading the corpus"):
+        request = _resumed_run(spec, typed_draft(source.data, overrides), dial, options)
+    if request is not None:
+        return _continued(spec, source, request, dial, emit)
+    with phase(emit, "reading the corpus"):
+        choice = choose(source.data, overrides, dial, machines.step_time, runs=spec.runs, hosted=is_hosted)
+    spec = with_written_job(spec, choice.settings, options, emit, command="pretrain", dry_run=source.dry_run)
+    emit(machines.expectation(choice.seconds))
     return spec
 
 
-def _slowest_uplink(source: PretrainSource, placement: Placement) -> str:
-    if isinstance(placement, Elastic) and placement.upload_limit and placement.upload_bytes_per_s:
-        return min(source.uplink, placement.upload_limit, key=uplink_of)
-    return source.uplink
+def _typed_lengths(spec: LaunchSpec, source: PretrainSource) -> list[str]:
+    lengths = {"--tokens": source.tokens, "--epochs": source.epochs, "--steps": spec.steps}
+    return [flag for flag, value in lengths.items() if value is not None]
+
+
+def _resumed_run(spec: LaunchSpec, typed: Draft, dial: Dial, options: Mapping[str, Any]) -> Request | None:
+    """The run of this corpus and size.
+
+    Raises:
+        UserError: only a model of another size has a checkpoint, or as for `repeated`.
+    """
+
+    def of_size(parameters: int | None) -> Request | None:
+        is_wanted = partial(continuation.has_size, typed=typed, parameters=parameters)
+        return repeated(spec, Draft(typed.source), options, is_wanted)
+
+    request = of_size(dial.parameters)
+    other = of_size(None) if request is None and dial.parameters is not None else None
+    if other is not None and other.folder is not None and (recipe := continuation.recipe_of(other.job)):
+        problem = f"the model of {other.folder.root} has {count(recipe.shape.parameters)} parameters"
+        hint = "leave it out, or start a new run without --resume"
+        raise UserError(problem, key="--size", value=count(dial.parameters or 0), hint=hint)
+    return request
+
+
+def _continued(spec: LaunchSpec, source: PretrainSource, request: Request, dial: Dial, emit: Emit) -> LaunchSpec:
+    """The launch of `request` with the length that is typed. A repeated ``--time`` keeps the run's steps, whatever
+    the machine's speed is today.
+
+    Raises:
+        UserError: that length cannot be used.
+    """
+    recipe = continuation.recipe_of(request.job)
+    assert recipe is not None and request.folder is not None
+    before = Given.read(request.folder.given)
+    options = request.given.options
+    has_new_timing = any(options.get(name) != before.options.get(name) for name in TIMING_OPTIONS)
+    time_s = dial.time_s if has_new_timing else None
+    if time_s is not None and not before.file:
+        text = "--time: the run has not recorded its own, so it keeps its length; to change that, type another time"
+        warnings.warn(text, Notice, stacklevel=2)
+        time_s = None
+    if time_s is not None and time_s != before.options.get("time_s") and (lengths := _typed_lengths(spec, source)):
+        problem = f"the run keeps its model, and {lengths[0]} sets its length"
+        raise UserError(problem, key="--time", value=source.time, hint="leave one of them out")
+    if dial.tokens is not None:
+        steps = max(1, dial.tokens // recipe.tokens_per_step)
+        request = continuation.with_length(request, steps, "--tokens", source.tokens)
+    expectation = None
+    if time_s is not None or source.cards:
+        machines = _Machines.of(spec, options)
+        with phase(emit, "timing a step"):
+            step_s = machines.step_time(Draft(request.given.source), recipe)
+        if time_s is not None and not _typed_lengths(spec, source):
+            request = continuation.with_length(request, filling(time_s, recipe, step_s).steps, "--time", source.time)
+        steps_left = max(0, request.job.run.steps - continuation.steps_done(request))
+        expectation = machines.expectation(run_seconds(steps_left, step_s))
+    spec = with_stored_job(spec, request, emit)
+    if expectation is not None:
+        emit(expectation)
+    return spec

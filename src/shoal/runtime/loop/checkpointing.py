@@ -179,8 +179,12 @@ class Saver:
         """What the checkpoint of `step` records, if the job keeps the best one."""
         return in_meta(checkpoint.find(self._folder, step).meta) if self._job.run.keep_best else None
 
-    def load_alone(self) -> tuple[int, Mapping[str, Any]] | None:
+    def load_alone(self, mark: str) -> tuple[int, Mapping[str, Any]] | None:
         """Restore the newest shard on this disk, preferably this peer's. Other members supply any newer state.
+
+        Args:
+            mark: a key in the metadata of a member's shard. A shard without it is of a run with fixed membership, and
+                may hold only a part of the state, so all shards are merged.
 
         Returns:
             The shard's step and metadata, or None if there is no checkpoint.
@@ -197,6 +201,9 @@ class Saver:
             for peer in sorted(stored.shards, key=lambda peer: (peer != me, peer)):
                 with suppress(checkpoint.DamagedError):  # or on another peer's disk
                     shard = checkpoint.read_shard(stored, peer)
+                    if mark not in shard.meta:
+                        self.load(step)
+                        return step, shard.meta
                     refuse_other_job(shard.meta.get("job", {}), trained_by(self._job), where=str(self._folder))
                     self._trainer.hosted.allocate(merge.names_of(shard.tensors))
                     snapshot.restore(self._model, self._trainer.blocks, shard.tensors, shard.scalars)

@@ -3,6 +3,7 @@
 runs/NAME/1/
   .gitignore                            keeps the run's secret, data and weights out of Git
   job.toml  cluster.toml  plan.json     what was run
+  given.toml                            what its user has written and typed (`shoal.job.given`)
   inputs/                               its data, tokenizer and classes (`shoal.core.inputs`)
   metrics.jsonl                         progress, as the leader saw it: one object per logged step
   events/PEER.jsonl                     the event log of each peer (steps, arrival order, peers lost): enough to replay
@@ -38,6 +39,7 @@ def _inside(name: str) -> Path:
 class RunFolder:
     root: Path
     job = _inside("job.toml")
+    given = _inside("given.toml")
     cluster = _inside("cluster.toml")
     plan = _inside("plan.json")
     inputs = _inside("inputs")

@@ -9,7 +9,7 @@ from typing import Any
 from shoal.core.state import best, checkpoint
 from shoal.core.tasks import load_task, with_task
 from shoal.errors import UserError
-from shoal.job import Job, migrations
+from shoal.job import AUTO, Job
 from shoal.job.paths import without_local_keys
 from shoal.mixing import traits_of
 from shoal.runtime.loop.early_stopping import stops_early
@@ -53,11 +53,6 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
     Returns:
         Whether synchronisation is unchanged. Options of two different algorithms are not compared.
     """
-    saved = {
-        **migrations.job_tables(saved),
-        "run": saved.get("run", {}),
-    }  # the state depends on no other key of that table
-    saved = without_local_keys(saved)  # older checkpoints have the paths of the machine that wrote them
     before = saved.get("mixing", {})
     after = now.get("mixing", {})
     name = after.get("name")
@@ -72,7 +67,12 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
         "mixing": {*before, *after} - {"group"} if before.get("name") != name else {"topology", "between"},
         "optimizer": RETUNED.get((before.get("name"), name), set()),
     }
-    defaults = trained_by(Job())  # an older checkpoint does not know every key
+    if before.get("policy") and after.get("policy"):  # the user has chosen none of the other keys
+        free["mixing"] = {*before, *after}
+    precisions = {tables.get("run", {}).get("precision") for tables in (saved, now)}
+    if AUTO in precisions and "float64" not in precisions:  # each machine chooses, and the state is in float32
+        free["run"] = {"precision"}
+    defaults = trained_by(Job())  # for the keys that a checkpoint lacks
     for table in sorted({*saved, *now}):
         before = {**defaults.get(table, {}), **saved.get(table, {})}
         after = {**defaults.get(table, {}), **now.get(table, {})}
@@ -89,7 +89,7 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
 
 
 def _given(value: Any) -> Any:
-    """A table without its unset keys, which an older checkpoint may not know."""
+    """A table without its unset keys, which a checkpoint may lack."""
     return {key: each for key, each in value.items() if each is not None} if isinstance(value, dict) else value
 
 

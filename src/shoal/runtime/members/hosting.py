@@ -22,20 +22,22 @@ from shoal.runtime.members.needs import needs_text
 from shoal.runtime.members.packing import pack
 from shoal.runtime.members.reachability import Reach, Relays
 from shoal.runtime.members.visit import register, relays_of
-from shoal.runtime.preparation import resuming
-from shoal.runtime.preparation.prepare import Prepared, cannot_write, prepare, read, request
+from shoal.runtime.preparation import resumed_inputs, resuming
+from shoal.runtime.preparation.prepare import Prepared, cannot_write, prepare, read
 from shoal.runtime.preparation.private_data import workers_of
 from shoal.runtime.preparation.resources import Resources
+from shoal.runtime.preparation.stored_runs import Request
 from shoal.runtime.roster.active_runs import refuse_twice
 from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
+from shoal.utils.system import quoted
 
 LOAN_RELAY_S = 15.0
 """How long a run waits for a `shoal relay` that its host has not named."""
 
 
 def begin(
-    job_file: Path,
+    job_file: Path | Request,
     *,
     label: str | None,
     overrides: Sequence[str] = (),
@@ -51,6 +53,7 @@ def begin(
     """Prepare an elastic run that starts with this machine's workers, and the manifest for joining machines.
 
     Args:
+        job_file: as for `prepare`.
         label: this machine's display name; see `names_here`.
         resume: continue the run that `resuming` finds, if there is one. Its invitations stay
             valid. If other members are training, this machine joins them and adopts their settings.
@@ -61,9 +64,11 @@ def begin(
     Raises:
         UserError: the input is invalid, or the job cannot run with changing membership.
     """
-    wanted = request(job_file, overrides, runs=runs, world="open", resume=resume)
+    wanted = job_file
+    if not isinstance(wanted, Request):
+        wanted = resuming.request(wanted, overrides, runs=runs, world="open", resume=resume)
     job = wanted.job
-    before = wanted.folder
+    before = None if wanted.moves else wanted.folder
     stored = None if before is None else NetworkFolder(before.root)
     if stored is not None and not stored.root.is_dir():  # it was interrupted while it was being prepared
         stored = None
@@ -92,6 +97,8 @@ def begin(
         reach.await_port()
         fetch_base_model(job)
         resources = with_earlier_memory(resources, read(before).job, before)
+    elif wanted.moves:
+        fetch_base_model(job)
     if job.cluster is not None:
         warnings.warn(
             f"{job.cluster} is not used: an elastic run trains on the machines that join", Notice, stacklevel=2
@@ -113,7 +120,7 @@ def begin(
 
 
 def _join_members(
-    wanted: resuming.Request, *, label: str | None, workers: int | None, reach: Reach, resources: Resources
+    wanted: Request, *, label: str | None, workers: int | None, reach: Reach, resources: Resources
 ) -> Prepared | None:
     """Rejoin the resumed run if it is in progress elsewhere, with the private data that the job names."""
     job = wanted.job
@@ -121,7 +128,7 @@ def _join_members(
     settings: dict[str, object] = {"run.serve": job.run.serve}
     if job.data.private:
         settings["data.validation"] = job.data.validation and absolute(job.data.validation, job.base)
-    if ("data", "min_members") in job.source.flags and job.data.private:
+    if "data.min_members" in wanted.changed and job.data.private:
         settings["data.min_members"] = job.data.min_members
     rejoined = prepare_rejoin(
         wanted.folder,
@@ -135,9 +142,14 @@ def _join_members(
     )
     if rejoined is None:
         return None
-    if not job.data.private and resuming.names_other_data(wanted):
+    if not job.data.private and resumed_inputs.names_other_data(wanted):
         problem = "the run is in progress elsewhere, with other data"
         raise job.error("data.files", problem, hint="leave it out, or start a new run without --resume")
+    theirs = wanted.changes(rejoined.job)
+    for key, change in wanted.changes(job).items():
+        if theirs.get(key) != change:
+            hint = f"leave it as it was; or type `shoal end {quoted(str(wanted.folder.root))}`, and then change it"
+            raise job.error(key, "the run is in progress elsewhere, with another value", hint=hint)
     text = f"the run is in progress elsewhere: joining it, with its settings ({rejoined.job.run.steps:,} steps)"
     warnings.warn(text, Notice, stacklevel=3)
     return rejoined

@@ -37,13 +37,14 @@ from shoal.runtime.members.visit import (
     relays_of,
     replying,
 )
-from shoal.runtime.preparation import consent, private_data, relocation, rereading, resuming
+from shoal.runtime.preparation import consent, private_data, relocation, rereading, resumed_inputs
 from shoal.runtime.preparation.devices import warn_of_unusable_gpus
 from shoal.runtime.preparation.gpu_choice import earlier_gpus
 from shoal.runtime.preparation.precision import check_precision
 from shoal.runtime.preparation.prepare import Prepared, cannot_write, read, texts, write
 from shoal.runtime.preparation.resources import Resources, offered
 from shoal.runtime.preparation.slots import here, numbered, on_this_machine, with_threads, within_free_memory
+from shoal.runtime.preparation.stored_runs import run_name
 from shoal.runtime.roster.active_runs import refuse_twice
 from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.worker import RunFolder
@@ -146,7 +147,7 @@ def prepare_joined(
     job = _with_settings(downloaded.job, settings)
     names = names_here(result.charter, label, len(result.gpus) or private_data.workers_of(job, workers))
     try:
-        folder = RunFolder.fresh(runs, resuming.run_name(job, "open"))
+        folder = RunFolder.fresh(runs, run_name(job.name, "open"))
         network = NetworkFolder(folder.root).make(result.charter)
         network.know(result.contacts)
         network.note_invitation(result.came_with)
@@ -230,7 +231,7 @@ def prepare_rejoin(
     except OSError as error:
         raise cannot_write(error, folder.root) from error
     if result is None:
-        resuming.note_changed_data(stored.job, folder)
+        resumed_inputs.note_changed_data(stored.job, folder)
         prepared = _prepare_local(stored.job, stored.plan, folder, names, resources, gpu_names)
         return _started(replace(prepared, resume=True), reach)
     rereading.refuse_earlier_data(folder, json.loads(result.taken.manifest)["corpus"])
@@ -249,7 +250,7 @@ def prepare_rejoin(
             resources=resources,
             settings=settings,
         )
-    resuming.note_changed_data(job, folder)
+    resumed_inputs.note_changed_data(job, folder)
     prepared = _prepare_local(job, result.taken.plan, folder, names, resources, gpu_names)
     return _started(replace(prepared, resume=True), reach, result.taken)
 
@@ -279,7 +280,7 @@ def prepare_alone(
     hint = f"type `shoal export {quoted(str(folder.root))}`, or add --serve to give the model to late members"
     refuse_to_resume(folder.checkpoints, stored.job, if_finished=hint)
     fetch_base_model(stored.job)
-    resuming.note_changed_data(stored.job, folder)
+    resumed_inputs.note_changed_data(stored.job, folder)
     gpu_names = earlier_gpus(stored.cluster, len(names))
     prepared = _prepare_local(stored.job, stored.plan, folder, names, resources, gpu_names)
     return _started(replace(prepared, joined=False, resume=True), reach)
@@ -304,7 +305,7 @@ def _stored_run(
     if is_new:
         job = private_data.with_files(job, files)
     elif job.data.private and not files:
-        resuming.refuse_replaced_private_data(job, folder)
+        resumed_inputs.refuse_replaced_private_data(job, folder)
     job = _with_settings(job, settings)
     if job.data.private and not _is_lost(job, "data.tokenizer"):
         private_data.own_terms(job)
@@ -314,7 +315,7 @@ def _stored_run(
 
 
 def _is_lost(job: Job, key: str) -> bool:
-    """Whether `key` names a download that is gone. Only runs of earlier versions have no copy of it."""
+    """Whether `key` names a download that is gone."""
     paths = [job.base / path for path in paths_of(job, key)]
     return any(relocation.is_received(path) and not path.exists() for path in paths)
 

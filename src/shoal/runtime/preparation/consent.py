@@ -82,10 +82,12 @@ def with_allowed_rewards(job: Job, allowed: Collection[str], folder: Path) -> Jo
 
 def _local_names(job: Job) -> Iterator[tuple[str, str]]:
     """As `_names`, of what this machine would use."""
-    tables = job.model_dump(mode="json", exclude={"folder", "cluster"})
+    tables = job.model_dump(mode="json", exclude={"folder", "cluster", "defaults"})
     if not job.grpo.run_functions:
         del tables["grpo"]["rewards"]
-    return _names(tables)
+    yield from _names(tables)
+    for table, strategies in (job.defaults or {}).items():
+        yield from _names(list(strategies.values()), table)
 
 
 def named_in(job: Job) -> set[str]:

@@ -33,22 +33,18 @@ REASONS: dict[str | None, str] = {
 """``mixing.policy`` → its ``mixing.reason``."""
 
 
-def whole_or_pooled(job: Job, fit: Callable[[Job], Fitted], *, stored: Job | None) -> Fitted:
+def whole_or_pooled(job: Job, fit: Callable[[Job], Fitted]) -> Fitted:
     """A job that names no planner is data parallel if the host can train it alone, and else split among the members.
 
     Args:
         fit: plans for the host.
-        stored: the job of the run being resumed, which keeps its choice.
     """
     if job.data.private:
         return _fit_private(job, fit)
-    if job.source.value(("plan", "name")) is None:
-        if stored is None and not is_pooled(open_defaults(job)):
-            if (whole := _fit_whole(job, fit)) is not None:
-                return whole
-            job = job.with_values({"plan.name": POOLING})
-        elif stored is not None and stored.plan.name == POOLING:
-            job = job.with_values({"plan.name": POOLING})
+    if job.source.value(("plan", "name")) is None and not is_pooled(open_defaults(job)):
+        if (whole := _fit_whole(job, fit)) is not None:
+            return whole
+        job = job.with_values({"plan.name": POOLING})
     if is_pooled(open_defaults(job)) and job.source.value(("memory", "name")) is None:
         job = job.with_values({"memory.name": "resident"})  # wait for more members rather than train from disk
     return fit(job)
@@ -110,11 +106,7 @@ def open_defaults(job: Job) -> Job:
         job = job.with_values({"model.adapt.average": "frozen-a"})  # alternating phases need a barrier
     if _is_unset(job, "compress.compact") and job.compress.name == AUTO and is_pooled(job):
         job = job.with_values({"compress.compact": True})
-    if (
-        job.batch.adjustable
-        and ("batch", "size") in job.source.flags
-        and ("batch", "adjustable") not in job.source.flags
-    ):
+    if job.source.is_typed(("batch", "size")) and not job.source.is_typed(("batch", "adjustable")):
         job = job.with_values({"batch.adjustable": False})  # the user has replaced the size that was marked
     if _is_unset(job, "run.peer_deadline"):
         job = job.with_values({"run.peer_deadline": SILENCE_S})

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import warnings
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
@@ -16,8 +15,7 @@ from shoal.core.checks import with_checked_model
 from shoal.data.hub_datasets import names as dataset_names
 from shoal.errors import Notice, UserError
 from shoal.job import Job
-from shoal.job.paths import absolute
-from shoal.runtime.preparation import model_kinds, resuming
+from shoal.runtime.preparation import model_kinds
 from shoal.runtime.preparation.choices.draft import Draft
 from shoal.runtime.preparation.choices.length import choose_evaluations, choose_length
 from shoal.runtime.preparation.choices.reading import (
@@ -33,16 +31,12 @@ from shoal.runtime.preparation.choices.weights import (
     choose_learning_rate,
     choose_trained_tokens,
     describe_adapter,
-    has_same_model,
-    keep_arrangement,
-    keep_targets,
 )
 from shoal.runtime.preparation.defaults import implied_mixing
 from shoal.runtime.preparation.devices import warn_of_unusable_gpus
 from shoal.runtime.preparation.interpretation import Invocation
 from shoal.runtime.preparation.job_writing import Setting, job_text
 from shoal.runtime.preparation.slots import Slot
-from shoal.runtime.worker import RunFolder
 from shoal.utils import toml
 from shoal.utils.files import Source
 
@@ -61,7 +55,6 @@ def choose(
     private: bool = False,
     workers: int | None = None,
     memory_bytes: float | None = None,
-    resumed_in: Path | None = None,
     class_names: Mapping[str, Sequence[str]] = MappingProxyType({}),
     options: Sequence[str] = (),
     trains: bool = True,
@@ -79,7 +72,6 @@ def choose(
         private: other machines will train on their own data, and receive nothing of `data`.
         workers: on this machine, if the user has asked for a number.
         memory_bytes: the user's limit per worker, if any.
-        resumed_in: the folder of runs, if one of them is resumed. It keeps its way of reading and packing the data.
         class_names: by field, the names of the classes that the data has as numbers.
         options: the command's other words, which an error repeats when it lists commands.
         trains: the job will run here. Otherwise no weights are read, and this machine's memory does not matter.
@@ -91,37 +83,24 @@ def choose(
     model_kinds.check_path(model)
     if trains:
         warn_of_unusable_gpus()
-    name = "private" if private else name_of(data[0], "finetune")  # members see it
-    draft = draft_for({"name": name, "model": {"pretrained": model}}, data, overrides)
-    if private:
-        draft.default("data.private", True, "each member trains on its own data, and sends only updates")
-        if draft.source.value(("data", "private")) is not True:
-            raise UserError("it contradicts --private", key="data.private", hint="leave it out")
+    draft = typed_draft(model, data, overrides, private=private)
     if draft.has("model.adapt"):
         draft.default("model.adapt.name", "lora", "its settings are given")
     if shares_data:
         name_implied_mixing(draft)
-    as_typed = draft.any_job()
-    with warnings.catch_warnings(action="ignore", category=Notice):  # the run shows them
-        stored_jobs = stored_jobs_of(as_typed, resumed_in, hosted=shares_data or private)
-    stored = next(iter(stored_jobs), None)
-    class_names = {**choose_files(draft, as_typed, stored_jobs), **class_names}
+    class_names = {**choose_files(draft, draft.any_job()), **class_names}
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", Notice)  # they are about trial values; the run repeats those that hold
-        resumed = stored if stored is not None and _has_same_inputs(draft.any_job(), stored) else None
         invocation = Invocation(model=model, data=data, overrides=overrides, class_names=class_names, options=options)
-        task = choose_reading(draft, invocation, resumed)
-        choose_sequence(draft, task, stored, with_friends=shares_data or private)
-        choose_answer_length(draft, stored)
-        windowed = stored if stored is not None and stored.data.pack is True else None
-        if windowed is None:
-            choose_packing(draft, task)
+        task = choose_reading(draft, invocation)
+        choose_sequence(draft, task, with_friends=shares_data or private)
+        choose_answer_length(draft)
+        choose_packing(draft, task)
         base = loading.base_skeleton(draft.job())
-        choose_adapter(draft, task, base, resumed, shares_data=shares_data)
-        keep_targets(draft, stored)
-        if trains and stored is None:
+        choose_adapter(draft, task, base, shares_data=shares_data)
+        if trains:
             fit_sequence(draft, 1 if private else workers, memory_bytes)
-        choose_learning_rate(draft, task, base, stored_jobs)
+        choose_learning_rate(draft, task, base)
         checked = with_checked_model(draft.job())
         preview = loading.preview(checked)  # an adapter that does not fit the model is refused here
     corpus = preview.corpus
@@ -131,24 +110,30 @@ def choose(
     if private and (labels := getattr(corpus, "labels", None)):
         draft.default("data.labels", labels, "sent to all members; add any class that only they have")
     members = EXPECTED_MEMBERS if private or draft.has("cluster") else 1
-    if shares_data and windowed is not None:
-        members = min(EXPECTED_MEMBERS, windowed.batch.size)  # as released versions chose it for a hosted run
     choose_length(draft, task, corpus, least_batch=max(members, workers or len(Slot.here().gpus)))
-    if "batch.size" in draft.reasons and not private and (stored is None or stored.batch.adjustable):
+    if "batch.size" in draft.reasons and not private:
         draft.default("batch.adjustable", True, "a group of friends may take more at once; false keeps the size")
-    choose_evaluations(draft, corpus, stored)
+    choose_evaluations(draft, corpus)
     if task.defaults.sample_tokens:
         draft.default("run.sample", task.defaults.sample_tokens, "tokens of a sample before and after training")
-    if stored is not None:
-        keep_arrangement(draft, stored)
-    elif trains:
+    if trains:
         must_fit = starts and not shares_data
         hosted = shares_data or private
         choose_arrangement(draft, 1 if private else workers, memory_bytes, must_fit=must_fit, hosted=hosted)
-    if resumed is None and trains:
         choose_trained_tokens(draft, corpus)  # it may download the weights
     draft.job()  # checks the chosen values against the given ones
     return draft.settings()
+
+
+def typed_draft(model: str, data: Sequence[str], overrides: Sequence[str], *, private: bool) -> Draft:
+    """The job with only what the user has typed. Arguments and errors as for `choose`."""
+    name = "private" if private else name_of(data[0], "finetune")  # members see it
+    draft = draft_for({"name": name, "model": {"pretrained": model}}, data, overrides)
+    if private:
+        draft.default("data.private", True, "each member trains on its own data, and sends only updates")
+        if draft.source.value(("data", "private")) is not True:
+            raise UserError("it contradicts --private", key="data.private", hint="leave it out")
+    return draft
 
 
 def draft_for(tables: Mapping[str, Any], data: Sequence[str], overrides: Sequence[str]) -> Draft:
@@ -178,21 +163,6 @@ def name_implied_mixing(draft: Draft) -> None:
         draft.default("mixing.name", mixing, "its options are given")
 
 
-def stored_jobs_of(job: Job, runs: Path | None, *, hosted: bool) -> list[Job]:
-    """Those of the runs of this name, the newest first."""
-    if runs is None:
-        return []
-    with suppress(OSError):  # reported when the run is prepared
-        folders = RunFolder.newest_first(runs, resuming.run_name(job, "open" if hosted else "processes"))
-        return [stored for stored in map(resuming.stored_job, folders) if stored is not None]
-    return []
-
-
-def _has_same_inputs(job: Job, stored: Job) -> bool:
-    has_same_files = absolute(job.data.files, job.base) == absolute(stored.data.files, stored.base)
-    return has_same_files and has_same_model(job, stored)
-
-
 def chosen_job(settings: Sequence[Setting]) -> Job:
     """The job that these settings give, with its model pinned and checked."""
     with warnings.catch_warnings():
@@ -200,7 +170,7 @@ def chosen_job(settings: Sequence[Setting]) -> Job:
         return with_checked_model(Draft(Source.parse(job_text(settings), file="")).job())
 
 
-def default_workers(settings: Sequence[Setting]) -> int | None:
+def default_workers(job: Job) -> int | None:
     """One worker on a machine without GPUs, which then holds the model once; otherwise as for any job."""
-    planned = any(setting.key in ("cluster", "plan.name") for setting in settings)
-    return None if planned or Slot.here().gpus else 1
+    is_planned = job.cluster is not None or job.plan.name != "data-parallel"
+    return None if is_planned or Slot.here().gpus else 1

@@ -21,10 +21,15 @@ def reopened(job: Job, keys: Collection[tuple[str, str]] = KEYS) -> Job:
     return job.model_copy(update={table: _unset(getattr(job, table), key) for table, key in keys})
 
 
+def _is_inherited(job: Job, stored: Job | None, key: tuple[str, str]) -> bool:
+    """Whether `job` has the value of `key` from the `stored` job, and not from the user's file or command."""
+    return stored is not None and (job.source.flag(key) or job.source.file) == stored.source.file
+
+
 def fit_resumed(job: Job, stored: Job | None, fit: Callable[[Job], Fitted]) -> Fitted:
     """Plan with the settings that `job` has inherited from the `stored` one if they still fit, and else choose anew. A
     device may have less free memory than when the run began."""
-    inherited = [key for key in KEYS if stored is not None and job.source.flags.get(key) == stored.source.file]
+    inherited = [key for key in KEYS if _is_inherited(job, stored, key)]
     if not inherited:
         return fit(job)
     with suppress(DoesNotFit, WrongGradients):
@@ -36,7 +41,7 @@ def fit_resumed(job: Job, stored: Job | None, fit: Callable[[Job], Fitted]) -> F
 
 def inherited_row(job: Job, stored: Job | None, plan_file: Path) -> int:
     """The longest planned row of the `stored` run, if `job` has inherited its micro-batch size; else 0."""
-    if stored is None or job.source.flags.get(MICRO, job.source.file) != stored.source.file:
+    if not _is_inherited(job, stored, MICRO):
         return 0
     try:
         plan = Plan.from_json(plan_file.read_text(encoding="utf-8"))

@@ -30,7 +30,7 @@ from shoal.job.stored import load_stored
 from shoal.planners import planning
 from shoal.planners.sync import traits_of
 from shoal.runtime.loop.resume_checks import refuse_to_resume
-from shoal.runtime.preparation import private_data, relocation, resuming
+from shoal.runtime.preparation import private_data, relocation, resumed_inputs, resuming, world_change
 from shoal.runtime.preparation.checked_plans import fit_checked, located
 from shoal.runtime.preparation.defaults import implied_mixing, open_defaults, whole_or_pooled
 from shoal.runtime.preparation.devices import warn_of_unusable_gpus
@@ -39,7 +39,6 @@ from shoal.runtime.preparation.initial_weights import refuse_other_reference, re
 from shoal.runtime.preparation.memory_settings import inherited_row
 from shoal.runtime.preparation.precision import check_precision, with_members_precision, with_precision
 from shoal.runtime.preparation.resources import Resources, less_launcher, offered, within_limit
-from shoal.runtime.preparation.resuming import Request, World
 from shoal.runtime.preparation.slots import (
     Slot,
     cluster_of,
@@ -51,12 +50,13 @@ from shoal.runtime.preparation.slots import (
     with_threads,
     within_free_memory,
 )
+from shoal.runtime.preparation.stored_runs import Request, World, run_name
 from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.step.generation import can_generate
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worlds.fast_links import priced
 from shoal.tasks import Task
-from shoal.utils import heap, limits, registry
+from shoal.utils import heap, limits, registry, toml
 from shoal.utils.files import write_whole
 
 
@@ -67,6 +67,7 @@ class Prepared:
     Args:
         resume: it continues from the newest complete checkpoint in `folder`.
         before: the resumed run's previous job; for a fresh run, the job before `settle` resolved its defaults.
+        notes: lines on what has changed for a resumed run.
         numbers: each worker's index among those of its machine with the same kind of device.
         gpus: the number of GPUs that the worker processes use in total.
         open: the run is elastic, and `cluster` lists only this machine's workers.
@@ -79,6 +80,7 @@ class Prepared:
     folder: RunFolder
     resume: bool = False
     before: Job | None = None
+    notes: tuple[str, ...] = ()
     numbers: tuple[int, ...] = ()
     gpus: int = 0
     open: bool = False
@@ -118,13 +120,12 @@ def prepare(
     """Read the job and its cluster, check them, plan the run and write all three into its folder.
 
     Args:
-        job_file: or a run's folder; or the result of `request`, which has used `overrides` and `resume`.
+        job_file: or a run's folder; or the result of `resuming.request`, which has used `overrides` and `resume`.
         overrides: ``"run.steps=20"``, as given to ``--set``.
         cluster_file: instead of the one that the job names.
         workers: on this machine alone, without a cluster file; by default one for each GPU that helps, or two.
         runs: the folder of all runs; a fresh run gets the next number under its job's name there.
         resume: continue the run that `resuming` finds, or start a fresh one if there is no run.
-            The run keeps the defaults it began with (`shoal.job.stored`).
         world: where the workers will run.
         elastic: a simulation of an elastic run, which gets the same defaults.
         used: returns the highest run number in a folder on any machine, for machines that do not share it.
@@ -143,16 +144,15 @@ def prepare(
     if isinstance(job_file, Request):
         requested = job_file
     else:
-        requested = request(job_file, overrides, runs=runs, world=world, resume=resume, elastic=elastic)
+        requested = resuming.request(job_file, overrides, runs=runs, world=world, resume=resume)
     if elastic and (mixing := implied_mixing(requested.job)):
         requested = replace(requested, job=requested.job.with_values({"mixing.name": mixing}))
-    if world == "open" and requested.stored is None:
+    if world == "open" and (requested.stored is None or requested.stored.mixing.name != requested.job.mixing.name):
         requested = replace(requested, job=located(requested.job, partial(private_data.secured, requested.job)))
     named_cluster = named_cluster_file(requested.job, cluster_file)
-    if requested.named and requested.folder is not None and not (cluster_file or workers or slots or names):
-        named_cluster = named_cluster if named_cluster is not None and named_cluster.is_file() else None
-        cluster_file = named_cluster or requested.folder.cluster
-    written_job, cluster = _with_cluster(requested.job, cluster_file, workers, slots, names)
+    if requested.stored is not None and not (cluster_file or workers or slots or names):
+        named_cluster, cluster_file, workers = _stored_machines(requested)
+    written_job, cluster = _with_cluster(_with_open_threads(requested), cluster_file, workers, slots, names)
     if world == "processes" and not (named_cluster or cluster_file or slots):
         cluster = within_free_memory(cluster)
     worker_slots = _slots_for(cluster, slots, world)
@@ -167,7 +167,7 @@ def prepare(
     written_job = located(written_job, partial(published.pinned, written_job, weights=weights))
     written_job = located(written_job, partial(with_task, written_job))
     located(written_job, partial(check_task, written_job))
-    job = _with_checked_model(written_job, requested, world, progress)
+    job = _with_checked_model(written_job, requested, progress)
 
     has_gpus = any(device.kind != "cpu" for device in cluster.devices)
     memory_varies = world in ("processes", "open") and (has_gpus or not (named_cluster or resources.memory_bytes))
@@ -188,13 +188,13 @@ def prepare(
         return fit(*adapted(job, cluster))
 
     if has_gpus and world in ("processes", "open") and (names or not (named_cluster or cluster_file or slots)):
-        earlier = stored_cluster(requested.folder)
+        earlier = None if requested.moves else stored_cluster(requested.folder)
         cluster = on_chosen_gpus(job, cluster, workers, resources, adapt_and_fit, earlier=earlier, hosted=bool(names))
         worker_slots = _slots_for(cluster, slots, world)
         gpus = min(gpus, len(cluster.devices))
     job, cluster = adapted(job, cluster)
     fit_cluster = partial(fit, cluster=cluster)
-    fitted = whole_or_pooled(job, fit_cluster, stored=requested.stored) if world == "open" else fit_cluster(job)
+    fitted = whole_or_pooled(job, fit_cluster) if world == "open" else fit_cluster(job)
     if requested.stored is None:
         refuse_lost_losses(job, fitted.job)
     for note in fitted.notes:
@@ -204,8 +204,10 @@ def prepare(
     _note_matrices(fitted.job)
     reference = _reference(fitted.job, requested.folder) if weights else None
 
+    if requested.folder is not None:
+        _check_resumable(fitted.job, requested.folder)
     prepared = Prepared(
-        job=fitted.job,
+        job=jobs.with_default_options(fitted.job),
         cluster=cluster,
         plan=fitted.plan,
         folder=_run_folder(fitted.job, requested, runs, world, used),
@@ -215,11 +217,36 @@ def prepare(
         open=world == "open",
     )
     if requested.folder is not None:
-        prepared = _resumed(prepared, requested.stored)
+        prepared = _resumed(prepared, requested)
     prepared = replace(prepared, plan=replace(prepared.plan, reference=reference))
-    prepared = _stored(prepared, world, with_inputs=weights)
+    prepared = _stored(prepared, requested, world, with_inputs=weights)
     resolution.end()
     return prepared
+
+
+def _stored_machines(requested: Request) -> tuple[Path | None, Path | None, int | None]:
+    """For a resumed run whose command names no machines: its user's cluster file, the one to load, and the workers.
+
+    A run that is named keeps its whole cluster. Otherwise this machine is measured again.
+    """
+    folder = requested.folder
+    assert folder is not None
+    options = requested.given.options
+    named = named_cluster_file(requested.job, Path(options["cluster"]) if options.get("cluster") else None)
+    if named is not None and (named.is_file() or "cluster" in requested.changed):
+        return named, named, None
+    if requested.moves:
+        return None, None, len(clusters.load(folder.cluster).devices)
+    if requested.named or named is not None:
+        return None, folder.cluster, None
+    return None, None, options.get("workers") or None
+
+
+def _with_open_threads(requested: Request) -> Job:
+    """The job without the number of threads that its run has chosen, if this machine is measured again."""
+    keeps_cluster = requested.stored is None or (requested.named and not requested.moves)
+    is_given = requested.given.source.value(("run", "threads")) is not None
+    return requested.job if keeps_cluster or is_given else requested.job.with_values({"run.threads": None})
 
 
 def _slots_for(cluster: Cluster, slots: Sequence[Slot] | None, world: World) -> Sequence[Slot]:
@@ -235,16 +262,14 @@ def _slots_for(cluster: Cluster, slots: Sequence[Slot] | None, world: World) -> 
     return numbered(worker_slots, [device.kind for device in cluster.devices])
 
 
-def _with_checked_model(job: Job, requested: Request, world: World, progress: Callable[[str], None]) -> Job:
+def _with_checked_model(job: Job, requested: Request, progress: Callable[[str], None]) -> Job:
     """`job` with the settings that its model trains correctly with."""
     if job.model.uses_transformers:
         progress("checking the model")
-    has_state = requested.folder is not None and (world == "open" or committed(requested.folder.checkpoints))
-    stored_job = requested.stored if has_state else None  # a fixed-membership run without a checkpoint starts over
-    if stored_job is None:
+    if requested.stored is None:
         refuse_other_tokenizer(job)
         refuse_other_reference(job)
-    job = located(job, partial(with_checked_model, job, stored=stored_job))
+    job = located(job, partial(with_checked_model, job, stored=requested.stored))
     return located(job, partial(with_steps, job))  # again: records that cannot be packed take more steps
 
 
@@ -293,28 +318,43 @@ def _reference(job: Job, folder: RunFolder | None) -> ReferencePass | None:
 def _run_folder(job: Job, requested: Request, runs: Path, world: World, used: Callable[[Path], int]) -> RunFolder:
     """The folder of the resumed run, or a new one."""
     try:
-        if requested.folder is not None:
+        if requested.folder is not None and not requested.moves:
             return requested.folder.make()
-        job_folder = runs / resuming.run_name(job, world)
+        if requested.folder is not None and requested.folder.root.name.isdigit():
+            runs = requested.folder.root.parent.parent  # where `world_change.last_continuation` looks
+        job_folder = runs / run_name(job.name, world)
         return RunFolder.fresh(runs, job_folder.name, after=used(job_folder))
     except OSError as error:
         raise cannot_write(error, runs) from error
 
 
-def _resumed(prepared: Prepared, stored: Job | None) -> Prepared:
-    """`prepared` as the continuation of the run in its folder, whose job was `stored`."""
-    job = prepared.job
-    folder = prepared.folder
+def _check_resumable(job: Job, folder: RunFolder) -> None:
+    """Refuse a job that cannot go on from the checkpoint in `folder`, and say if its data has changed."""
     refuse_to_resume(folder.checkpoints, job)
-    resuming.refuse_other_classes(job, folder)
-    resuming.note_changed_data(job, folder)
+    resumed_inputs.refuse_other_classes(job, folder)
+    resumed_inputs.note_changed_data(job, folder)
+
+
+def _resumed(prepared: Prepared, requested: Request) -> Prepared:
+    """`prepared` as the continuation of the `requested` run."""
+    job = prepared.job
+    stored = requested.stored
+    changes = requested.changes(job).items()
+    notes = [f"{key} is now {_shown(now)}; it was {_shown(before)}" for key, (before, now) in changes]
     plan = prepared.plan
-    if stored is not None and stored.mixing == job.mixing:
-        plan = _with_stored_graphs(plan, prepared.cluster, folder)
-    if stored is not None and prepared.open and _planned_by(stored) == _planned_by(job):
-        with suppress(UserError, ValueError):  # members that merge need the same plan
-            plan = _with_memory_of(plan, read(folder).plan)
-    return replace(prepared, plan=plan, resume=True, before=stored)
+    if requested.moves and requested.folder is not None:
+        notes.insert(0, f"this run goes on from {requested.folder.root}, which stays as it is")
+    elif stored is not None:
+        if stored.mixing == job.mixing:
+            plan = _with_stored_graphs(plan, prepared.cluster, prepared.folder)
+        if prepared.open and _planned_by(stored) == _planned_by(job):
+            with suppress(UserError, ValueError):  # members that merge need the same plan
+                plan = _with_memory_of(plan, read(prepared.folder).plan)
+    return replace(prepared, plan=plan, resume=True, before=stored, notes=tuple(notes))
+
+
+def _shown(value: object) -> str:
+    return "not set" if value is None else toml.inline(value)
 
 
 def _with_memory_of(new: Plan, stored: Plan) -> Plan:
@@ -324,27 +364,22 @@ def _with_memory_of(new: Plan, stored: Plan) -> Plan:
     return replace(stored, own=new.own or {peer: MemorySettings.of(new, peer, new.micro) for peer in new.peers})
 
 
-def _stored(prepared: Prepared, world: World, *, with_inputs: bool) -> Prepared:
+def _stored(prepared: Prepared, requested: Request, world: World, *, with_inputs: bool) -> Prepared:
     """Write the run into its folder, and return it with the places of its inputs there."""
     folder = prepared.folder
+    given = requested.given
     try:
         with folder.claimed():
+            if requested.moves and requested.folder is not None:
+                given = replace(given, origin=world_change.take_over(requested.folder, folder))
+                prepared = replace(prepared, job=world_change.with_own_inputs(prepared.job, requested.folder, folder))
             if with_inputs:
                 prepared = replace(prepared, job=relocation.store(prepared.job, folder, world))
             write(folder, texts(prepared))
+            given.write(folder.given)
     except OSError as error:
         raise cannot_write(error, folder.root) from error
     return prepared
-
-
-def request(
-    job_file: Path, overrides: Sequence[str], *, runs: Path, world: World, resume: bool, elastic: bool = False
-) -> Request:
-    """As `shoal.runtime.preparation.resuming.request`, but it raises only `UserError`."""
-    try:
-        return resuming.request(job_file, overrides, runs=runs, world=world, resume=resume, elastic=elastic)
-    except OSError as error:
-        raise cannot_write(error, runs) from error
 
 
 def check_task(job: Job) -> None:
@@ -451,7 +486,7 @@ def _without_memory(cluster: Cluster) -> Cluster:
 
 def _planned_by(job: Job) -> dict[str, Any]:
     """The settings that the plan of an elastic run depends on."""
-    return without_local_keys(job.model_dump(mode="json", exclude={"run", "schedule", "folder", "cluster"}))
+    return without_local_keys(job.model_dump(mode="json", exclude={"run", "schedule", "folder", "cluster", "defaults"}))
 
 
 def cannot_write(error: OSError, folder: Path) -> UserError:

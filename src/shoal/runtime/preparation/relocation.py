@@ -170,10 +170,14 @@ def restored(job: Job, folder: RunFolder, *, given: Collection[str] = ()) -> Job
     Args:
         given: keys that the user has just set, which stay as they are.
     """
+    job = _relocated(job, folder, inputs.record_in(folder.inputs), [key for key in PATH_KEYS if key not in given])
+    return with_copies(job, folder, given=given)
+
+
+def with_copies(job: Job, folder: RunFolder, *, given: Collection[str] = ()) -> Job:
+    """As `restored`, for a job that is in the right project folder."""
     root = folder.inputs.absolute()
-    record = inputs.record_in(root)
-    job = _relocated(job, folder, record, [key for key in PATH_KEYS if key not in given])
-    if record is None:
+    if inputs.record_in(root) is None:
         return job
     values = dict[str, str]()
     for key, names in _COPIES.items():

@@ -29,7 +29,7 @@ from shoal.runtime.elastic.replicas.doubts import vetted
 from shoal.runtime.elastic.replicas.fault_watch import FaultWatch
 from shoal.runtime.elastic.replicas.final_model import rival_holders
 from shoal.runtime.elastic.replicas.forecast import ReplicaForecast
-from shoal.runtime.elastic.replicas.lineage import Lineage, abridged, completed
+from shoal.runtime.elastic.replicas.lineage import KEY, Lineage, abridged, completed
 from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, must_repeat
 from shoal.runtime.elastic.replicas.recovery import Recovery, Transition
 from shoal.runtime.elastic.replicas.replica_transfer import state_digest
@@ -98,7 +98,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         executor = self._executor(world, remaining(plan, world.members))
         self._first_parts = parts = executor.assemble(clients=plan.peers, preloaded=await preloaded(executor))
         reader = self._saver(world, parts, lambda *_: None, lambda *_: None) if self._run_options.resume else None
-        if reader is not None and (restored := await world.run(reader.load_alone, LOAD)):
+        if reader is not None and (restored := await world.run(partial(reader.load_alone, KEY), LOAD)):
             step, meta = restored
             self._history.resume(step, reader.best_at(step))
             self._resume(parts, meta)

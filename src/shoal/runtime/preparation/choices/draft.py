@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -48,7 +48,8 @@ class Draft:
         return Draft(with_value(self.source, "data.source", "records")).job()
 
     def settings(self) -> list[Setting]:
-        return [Setting(key, value, self.reasons.get(key, "")) for key, value in _leaves(self.source.raw)]
+        values = {toml.dotted(path): value for path, value in toml.leaves(self.source.raw)}
+        return [Setting(key, value, self.reasons.get(key, "")) for key, value in values.items()]
 
 
 def with_value(source: Source, key: str, value: Any) -> Source:
@@ -59,11 +60,3 @@ def with_value(source: Source, key: str, value: Any) -> Source:
         return {**table, path[0]: placed(inner, path[1:]) if len(path) > 1 else value}
 
     return replace(source, raw=placed(source.raw, key.split(".")))
-
-
-def _leaves(table: Mapping[str, Any], path: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
-    for name, value in table.items():
-        if isinstance(value, Mapping) and value:
-            yield from _leaves(value, (*path, name))
-        else:
-            yield toml.dotted((*path, name)), value

@@ -58,7 +58,7 @@ def choose_length(draft: Draft, task: Task, corpus: Corpus, *, least_batch: int)
     draft.default("run.log_every", max(1, min(10, steps // 10)), "steps between progress lines")
 
 
-def choose_evaluations(draft: Draft, corpus: Corpus, resumed: Job | None) -> None:
+def choose_evaluations(draft: Draft, corpus: Corpus) -> None:
     job = with_steps(draft.job())
     if not len(corpus.held_out):
         if job.run.patience:
@@ -66,13 +66,10 @@ def choose_evaluations(draft: Draft, corpus: Corpus, resumed: Job | None) -> Non
             raise UserError("no data is held out to stop by", key="run.patience", value=job.run.patience, hint=hint)
         return
     samples = min(len(corpus.held_out), EVALUATED)
-    if resumed is not None and not resumed.run.keep_best and not job.run.keep_best:
-        draft.default("run.eval_every", resumed.run.eval_every, "as in the run that is resumed")
-    else:
-        draft.default("run.eval_every", _evaluation_period(job, samples), "steps between evaluations")
-        objective = load_task(job).objective
-        best = f"highest held-out {objective}" if objective else "lowest held-out loss"
-        draft.default("run.keep_best", True, f"the checkpoint with the {best} is kept and used")
+    draft.default("run.eval_every", _evaluation_period(job, samples), "steps between evaluations")
+    objective = load_task(job).objective
+    best = f"highest held-out {objective}" if objective else "lowest held-out loss"
+    draft.default("run.keep_best", True, f"the checkpoint with the {best} is kept and used")
     draft.default("run.eval_batches", samples, "at most this many micro-batches of held-out data")
 
 

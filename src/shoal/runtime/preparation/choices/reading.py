@@ -13,7 +13,6 @@ from shoal.data.packing import DYNAMIC
 from shoal.data.tasks.prompts import answer_lengths
 from shoal.data.turns import USER, Turn
 from shoal.job import Job
-from shoal.job.paths import value_of
 from shoal.runtime.preparation import data_names
 from shoal.runtime.preparation.choices.draft import Draft, with_value
 from shoal.runtime.preparation.interpretation import Invocation, interpret
@@ -21,10 +20,9 @@ from shoal.tasks import Task
 
 LONGEST_ANSWER = 1024
 """The longest rewarded answer that is chosen. A longer one costs much time, and is the user's decision."""
-_KEPT_ON_RESUME = ("data.source", "data.fields", "data.labels", "data.sequence", "model.task", "model.add_tokens")
 
 
-def choose_files(draft: Draft, job: Job, stored_jobs: Sequence[Job]) -> dict[str, Sequence[str]]:
+def choose_files(draft: Draft, job: Job, stored_jobs: Sequence[Job] = ()) -> dict[str, Sequence[str]]:
     """Replace the names of datasets with their copies or commits, and return the names of their classes by field."""
     classes = dict[str, Sequence[str]]()
     for key, local in data_names.localised(job, stored_jobs, source=draft.source.value(("data", "source"))).items():
@@ -39,14 +37,9 @@ def choose_files(draft: Draft, job: Job, stored_jobs: Sequence[Job]) -> dict[str
     return classes
 
 
-def choose_reading(draft: Draft, invocation: Invocation, resumed: Job | None) -> Task:
-    """Set how the data is read, and return the task. A run that is `resumed` goes on reading it in the same way."""
-    if resumed is None:
-        choices = interpret(draft.any_job(), invocation, source=draft.source.value(("data", "source")))
-    else:
-        values = {key: value_of(resumed, key) for key in _KEPT_ON_RESUME}
-        values["data.held_out"] = 0 if resumed.data.held_out == 0 else None
-        choices = {key: (value, "as in the run that is resumed") for key, value in values.items() if value is not None}
+def choose_reading(draft: Draft, invocation: Invocation) -> Task:
+    """Set how the data is read, and return the task."""
+    choices = interpret(draft.any_job(), invocation, source=draft.source.value(("data", "source")))
     for key, (value, reason) in choices.items():
         draft.default(key, value, reason)
     task = load_task(draft.job())
@@ -54,15 +47,12 @@ def choose_reading(draft: Draft, invocation: Invocation, resumed: Job | None) ->
     return task
 
 
-def choose_answer_length(draft: Draft, resumed: Job | None) -> None:
+def choose_answer_length(draft: Draft) -> None:
     """A truncated answer earns no built-in reward, so answers get more room than the data's own need."""
     job = draft.job()
     if task_of(job) != "grpo" or draft.has("grpo.max_tokens"):
         return
-    if resumed is not None:
-        length = resumed.grpo.max_tokens
-        reason = "as in the run that is resumed"
-    elif _reasons_first(job):
+    if _reasons_first(job):
         length = LONGEST_ANSWER
         reason = "the model reasons first, unless data.variables.enable_thinking is false"
     else:

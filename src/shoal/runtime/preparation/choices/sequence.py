@@ -42,7 +42,7 @@ _TOO_FEW_KEYS = ("data.files", "data.held_out", "data.validation")
 _CONTEXT_KEYS = ("max_position_embeddings", "n_positions", "max_seq_len")
 
 
-def choose_sequence(draft: Draft, task: Task, stored: Job | None, *, with_friends: bool) -> None:
+def choose_sequence(draft: Draft, task: Task, *, with_friends: bool) -> None:
     """Choose what the records need and the model allows. `fit_sequence` may shorten it."""
     job = draft.job()
     if job.data.source == "images" or draft.has(SEQUENCE):
@@ -62,9 +62,6 @@ def choose_sequence(draft: Draft, task: Task, stored: Job | None, *, with_friend
     needed, held = _needed(accounting, task, with_friends=with_friends)
     sequence = min(longest, _rounded(needed))
     reason = f"holds {held}" if needed <= longest else f"the longest record has {accounting.length(1.0):,} tokens"
-    if stored is not None and min(sequence, stored.data.sequence) >= USUAL:  # the free memory may have changed
-        sequence = stored.data.sequence
-        reason = "as in the run that is resumed"
     draft.default(SEQUENCE, sequence, reason)
 
 

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from torch import nn
@@ -19,7 +17,6 @@ from shoal.data.chat import load_template
 from shoal.data.chat.formatted import Frame
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
-from shoal.job.paths import value_of
 from shoal.models import dequantized, freezing, hugging_face, lora
 from shoal.models.untrained_tokens import output_head, untrained
 from shoal.runtime.preparation.arrangement import Arranger
@@ -42,16 +39,12 @@ NEW_MODEL_RATE = 0.4
 those of most published models. At a width of 96, a tenth of it left six times the loss. No wider one was tried."""
 
 
-def has_same_model(job: Job, stored: Job) -> bool:
-    return Path(job.model.pretrained or "").name == Path(stored.model.pretrained or "").name
-
-
 def _is_new_language_model(job: Job, task: Task) -> bool:
     """Whether the job goes on with an export of ``shoal pretrain``, whose head may never have seen an answer end."""
     return isinstance(task, CausalLM) and bool(published.configuration(job).get(published.FROM_SCRATCH))
 
 
-def choose_adapter(draft: Draft, task: Task, base: Any, resumed: Job | None, *, shares_data: bool) -> None:
+def choose_adapter(draft: Draft, task: Task, base: Any, *, shares_data: bool) -> None:
     parameters = sum(parameter.numel() for parameter in base.parameters())
     amount = f"{count(parameters)} parameters"
     if draft.job().model.adapt.initial is None:
@@ -70,16 +63,9 @@ def choose_adapter(draft: Draft, task: Task, base: Any, resumed: Job | None, *, 
         draft.default("model.adapt.name", "lora", "the given adapter is trained further")
     job = draft.job()
     quantization = dequantized.settings_in(published.configuration(job))
-    if job.model.adapt.name == "lora" and quantization.get("load_in_4bit") and resumed is None:
+    if job.model.adapt.name == "lora" and quantization.get("load_in_4bit"):
         hints = [hint for gpu in Slot.here().gpus[:1] for hint in kernel_hints(gpu.kind)]
         draft.default(FROZEN, "nf4", "; ".join(["the model is published in 4 bits", *hints]))
-
-
-def keep_targets(draft: Draft, stored: Job | None) -> None:
-    """A checkpoint fits only the adapters that its run began with."""
-    job = draft.job()
-    if stored is not None and job.model.adapt.name == stored.model.adapt.name == "lora" and stored.model.adapt.experts:
-        draft.default(EXPERTS, stored.model.adapt.experts, "as in the run that is resumed")
 
 
 def describe_adapter(draft: Draft, model: nn.Module) -> None:
@@ -91,8 +77,7 @@ def describe_adapter(draft: Draft, model: nn.Module) -> None:
         draft.default(EXPERTS, False, "true gives every routed expert adapters too")
 
 
-def choose_learning_rate(draft: Draft, task: Task, model: Any, stored_jobs: Sequence[Job]) -> None:
-    """Of the `stored_jobs`, one is resumed. It may have begun with the rate of an earlier version."""
+def choose_learning_rate(draft: Draft, task: Task, model: Any) -> None:
     job = draft.job()
     has_adapter = job.model.adapt.name == "lora"
     width = getattr(model.config.get_text_config(), "hidden_size", None)
@@ -100,11 +85,7 @@ def choose_learning_rate(draft: Draft, task: Task, model: Any, stored_jobs: Sequ
     if not has_adapter and isinstance(width, int) and _is_new_language_model(job, task):
         rate = NEW_MODEL_RATE / width
         reason = f"for all weights of a newly pretrained model at a width of {width:,}"
-    rate = float(f"{rate:.0e}")
-    stored_rates = [each.optimizer.lr for each in stored_jobs if has_same_model(job, each)]
-    if stored_rates and rate not in stored_rates:
-        draft.default("optimizer.lr", stored_rates[0], "as in the run that is resumed")
-    draft.default("optimizer.lr", rate, reason)
+    draft.default("optimizer.lr", float(f"{rate:.0e}"), reason)
     draft.default("optimizer.clip", 1.0, "limits the effect of an unusual batch")
 
 
@@ -136,16 +117,6 @@ def choose_trained_tokens(draft: Draft, corpus: Corpus) -> None:
         problem = f"the model has never learned {end_token}, so its answers would not end"
         raise UserError(problem, key="model.add_tokens", hint=f"add {', '.join(map(toml.inline, tokens))}")
     draft.default("model.add_tokens", tokens, "the model has never learned these tokens of its chat template")
-
-
-def keep_arrangement(draft: Draft, resumed: Job) -> None:
-    """The free memory may have changed, so it is not decided again."""
-    job = draft.job()
-    keys = ["plan.name", FROZEN] if job.model.adapt.name == "lora" else ["plan.name"]
-    for key in keys:
-        was_decided = key == FROZEN and resumed.cluster is None and resumed.plan.name == "data-parallel"
-        if was_decided or value_of(resumed, key) != value_of(job, key):
-            draft.default(key, value_of(resumed, key), "as in the run that is resumed")
 
 
 def choose_arrangement(

@@ -12,13 +12,11 @@ from shoal.core import loading, prompts
 from shoal.data.shards import Survey, survey
 from shoal.errors import Notice, UserError
 from shoal.job import Job
-from shoal.job.model import PRETRAINING
-from shoal.job.paths import absolute
 from shoal.models.trained import sources
 from shoal.runtime.preparation.choices.corpus import choose_corpus, has_ready_tokens
 from shoal.runtime.preparation.choices.draft import Draft, with_value
 from shoal.runtime.preparation.devices import warn_of_unusable_gpus
-from shoal.runtime.preparation.finetuning import draft_for, name_implied_mixing, name_of, stored_jobs_of
+from shoal.runtime.preparation.finetuning import draft_for, name_implied_mixing, name_of
 from shoal.runtime.preparation.initial_weights import own_tokenizer, refuse_other_tokenizer
 from shoal.runtime.preparation.job_writing import Setting
 from shoal.runtime.preparation.pretraining import dial as dials
@@ -26,7 +24,6 @@ from shoal.runtime.preparation.pretraining import scaling
 from shoal.runtime.preparation.pretraining.dial import Dial, StepTime
 from shoal.runtime.preparation.pretraining.scaling import Recipe, Shape
 from shoal.runtime.preparation.pretraining.settings import (
-    SHAPE_KEYS,
     recipe_for,
     set_model,
     set_training,
@@ -44,15 +41,14 @@ EVALUATIONS = 10
 """The most of a run."""
 EVALUATED_TOKENS = 2**18
 SAMPLE_TOKENS = 48
-_AS_RESUMED = "as in the run that is resumed"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Choice:
-    """The settings of a job, and the expected time of its whole run; None if the run is resumed."""
+    """The settings of a job, and the expected time of its whole run."""
 
     settings: list[Setting]
-    seconds: float | None
+    seconds: float
 
 
 def choose(
@@ -63,14 +59,12 @@ def choose(
     *,
     runs: Path,
     hosted: bool = False,
-    resume: bool = False,
 ) -> Choice:
     """The job that trains a new model on `data`. Paths are relative to the working folder.
 
     Args:
         overrides: ``"optimizer.lr=1e-3"``, as given to ``--set``. The other values adapt to them.
         runs: the folder of runs, which also keeps trained tokenizers.
-        resume: a stored run of this data keeps its model and its length, whatever the machine's speed is today.
 
     Warns:
         Notice: the corpus is too small for the run.
@@ -79,28 +73,27 @@ def choose(
         UserError: the data, the dial or an override cannot be used.
     """
     warn_of_unusable_gpus()
-    draft = draft_for({"name": name_of(data[0], "pretrain")}, data, overrides)
-    if draft.has("model.pretrained"):
-        raise UserError("pretraining begins with random weights", key="model.pretrained", hint="use `shoal finetune`")
-    with warnings.catch_warnings(action="ignore", category=Notice):  # the run shows those that hold
-        if hosted:
-            name_implied_mixing(draft)
-        stored_jobs = stored_jobs_of(draft.any_job(), runs if resume else None, hosted=hosted)
-    choose_corpus(draft, stored_jobs)
-    resumed = next((stored for stored in stored_jobs if _continues(draft.job(), dial, stored)), None)
-    seconds = None
-    if resumed is None:
-        recipe, seconds = _new_recipe(draft, dial, step_time, runs)
-    else:
-        recipe = _resumed_recipe(draft, dial, resumed)
+    draft = typed_draft(data, overrides)
+    if hosted:
+        name_implied_mixing(draft)
+    choose_corpus(draft)
+    recipe, seconds = _new_recipe(draft, dial, step_time, runs)
     set_model(draft, recipe.shape)
     set_training(draft, recipe)
     passes = recipe.steps * recipe.batch / _windows(draft, recipe.window)
     _set_evaluations(draft, recipe, passes)
-    if passes > 1.01 and resumed is None:
+    if passes > 1.01:
         warnings.warn(_repetition_text(recipe.tokens, passes), Notice, stacklevel=2)
     draft.job()  # checks the chosen values against the given ones
     return Choice(settings=draft.settings(), seconds=seconds)
+
+
+def typed_draft(data: Sequence[str], overrides: Sequence[str]) -> Draft:
+    """The job with only what the user has typed. Arguments and errors as for `choose`."""
+    draft = draft_for({"name": name_of(data[0], "pretrain")}, data, overrides)
+    if draft.has("model.pretrained"):
+        raise UserError("pretraining begins with random weights", key="model.pretrained", hint="use `shoal finetune`")
+    return draft
 
 
 def _new_recipe(draft: Draft, dial: Dial, step_time: StepTime, runs: Path) -> tuple[Recipe, float]:
@@ -192,48 +185,6 @@ def _fitting_window(draft: Draft, window: int) -> int:
                 raise
             window //= 2
     return window
-
-
-def _continues(job: Job, dial: Dial, stored: Job) -> bool:
-    """Whether `stored` is a run of this command on the same files, and of the size that is asked for."""
-    has_same_files = absolute(job.data.files, job.base) == absolute(stored.data.files, stored.base)
-    shape = _stored_shape(stored)
-    if shape is None or not has_same_files:
-        return False
-    asked = dial.parameters and recipe_for(Draft(job.source), scaling.shape_for(dial.parameters, shape.vocab)).shape
-    return not asked or 1 / SIZE_TOLERANCE < shape.parameters / asked.parameters < SIZE_TOLERANCE
-
-
-def _stored_shape(stored: Job) -> Shape | None:
-    """None if another command has written the job."""
-    dimensions = {field: stored.model.args.get(key.rpartition(".")[2], 0) for field, key in SHAPE_KEYS.items()}
-    if stored.model.factory != PRETRAINING or not all(dimensions.values()):
-        return None
-    return Shape(vocab=_vocab(stored), **dimensions)
-
-
-def _resumed_recipe(draft: Draft, dial: Dial, stored: Job) -> Recipe:
-    """The recipe of `stored`, whose settings are set in `draft`. Only a length that the user gives replaces its own."""
-    shape = _stored_shape(stored)
-    assert shape is not None
-    draft.default("data.tokenizer", _relative(stored.data.tokenizer, stored.base), _AS_RESUMED)
-    draft.default("data.sequence", stored.data.sequence, _AS_RESUMED)
-    if stored.batch.adjustable and not draft.has("batch.size"):
-        draft.default("batch.adjustable", True, _AS_RESUMED)
-    draft.default("batch.size", stored.batch.size, _AS_RESUMED)
-    for table, values in stored.model_dump(include={"optimizer", "schedule"}, exclude_none=True).items():
-        for name, value in values.items():
-            draft.default(f"{table}.{name}", value, _AS_RESUMED)
-    tokens = dial.tokens or stored.run.steps * stored.batch.size * stored.data.sequence
-    return _with_length(draft, shape, tokens)
-
-
-def _relative(name: str, base: Path) -> str:
-    """A stored path as it is found from the working folder; any other name as it is."""
-    path = (base / name).resolve()
-    if name == "bytes" or not path.exists():
-        return name
-    return (path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path).as_posix()
 
 
 def _set_evaluations(draft: Draft, recipe: Recipe, passes: float) -> None:

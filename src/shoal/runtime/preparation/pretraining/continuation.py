@@ -1,0 +1,57 @@
+"""What ``--size``, ``--tokens`` and ``--time`` mean for a run that is resumed. Its model stays as it is."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from shoal.core import prompts
+from shoal.core.state.checkpoint import committed
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.runtime.preparation.choices.draft import Draft
+from shoal.runtime.preparation.pretraining import scaling
+from shoal.runtime.preparation.pretraining.choice import SIZE_TOLERANCE
+from shoal.runtime.preparation.pretraining.scaling import Recipe, Shape
+from shoal.runtime.preparation.pretraining.settings import SHAPE_KEYS, recipe_for
+from shoal.runtime.preparation.stored_runs import Request
+from shoal.utils import limits
+
+
+def recipe_of(job: Job) -> Recipe | None:
+    """None if ``shoal pretrain`` has not chosen the model of `job`."""
+    dimensions = {field: job.model.args.get(key.rpartition(".")[2], 0) for field, key in SHAPE_KEYS.items()}
+    if not job.model.is_pretraining or not all(dimensions.values()):
+        return None
+    shape = Shape(vocab=job.model.args.get("vocab") or prompts.tokenizer_of(job).vocab, **dimensions)
+    return Recipe(shape=shape, window=job.data.sequence, batch=job.batch.size, steps=job.run.steps)
+
+
+def has_size(stored: Job, typed: Draft, parameters: int | None) -> bool:
+    """Whether `stored` is a job of ``shoal pretrain`` whose model has the `parameters` that are asked for, if any."""
+    recipe = recipe_of(stored)
+    if recipe is None or parameters is None:
+        return recipe is not None
+    asked = recipe_for(typed, scaling.shape_for(parameters, recipe.shape.vocab)).shape
+    return 1 / SIZE_TOLERANCE < recipe.shape.parameters / asked.parameters < SIZE_TOLERANCE
+
+
+def steps_done(request: Request) -> int:
+    assert request.folder is not None
+    return max(committed(request.folder.checkpoints), default=0)
+
+
+def with_length(request: Request, steps: int, option: str, value: str | None) -> Request:
+    """`request` with the `steps` in total that `option` asks for with its `value`.
+
+    Raises:
+        UserError: they are done already, or too many.
+    """
+    if steps == request.job.run.steps:
+        return request
+    if steps <= (done := steps_done(request)):
+        problem = f"that makes {steps:,} steps, and the run has done {done:,}"
+        raise UserError(problem, key=option, value=value, hint="it is the total, so raise it")
+    if steps > limits.STEPS:
+        raise UserError(f"that makes more than {limits.STEPS:,} steps", key=option, value=value, hint="lower it")
+    job = request.job.with_values({"run.steps": steps, "run.epochs": None})
+    return replace(request, job=job, changed=[*request.changed, "run.steps"])
