@@ -34,6 +34,8 @@ async def send_chunks(world: World, to: Peer, number: int, round_trip: float, se
     """Send chunks to `to`, which runs `receive_chunks` with the same number, until it says stop."""
     size, stopped = FIRST_BYTES, False
     within = _bound(round_trip, settings) + GRACE
+    # Filled once: on a busy machine, torch's threads take longer to fill a chunk than a fast link takes to carry it.
+    zeros = torch.zeros(LARGEST_BYTES, dtype=torch.uint8, device=world.device) if world.numeric else None
 
     async def listen() -> None:
         nonlocal size, stopped
@@ -46,8 +48,8 @@ async def send_chunks(world: World, to: Peer, number: int, round_trip: float, se
     chunks = 0
     while not stopped:
         while len(in_flight) < IN_FLIGHT:
-            send = world.send(to, Tag(CHUNK, number), _body(world, size))
-            in_flight.append(world.spawn(send, "probe chunk"))
+            body = only_bytes(size) if zeros is None else Payload((zeros[:size],), size)
+            in_flight.append(world.spawn(world.send(to, Tag(CHUNK, number), body), "probe chunk"))
             chunks += 1
         await in_flight.popleft()
     for send in in_flight:
@@ -102,9 +104,3 @@ def _wanted(arrivals: Arrivals, window: float) -> int | None:
         return None
     share = int(rate * window / CHUNKS_PER_WINDOW)
     return min(max(FIRST_BYTES, 1 << max(0, share.bit_length() - 1)), LARGEST_BYTES)
-
-
-def _body(world: World, size: int) -> Payload:
-    if not world.numeric:
-        return only_bytes(size)
-    return Payload((torch.zeros(size, dtype=torch.uint8, device=world.device),), size)
