@@ -59,6 +59,8 @@ def job_tables(stored: Mapping[str, Any], run: Path | None = None) -> Table:
     data = tables.get("data", {})
     if data.get("source") == "files" and "pack" not in data:
         data.setdefault("encoding", "bytes")  # the first release did not decode text
+    if tables.get("plan", {}).get("name", "data-parallel") != "data-parallel":
+        tables["plan"].setdefault("execution", "graph")  # its plan names operators, and modules draw other dropout
     for table, key in REMOVED_KEYS:
         tables.get(table, {}).pop(key, None)
     _convert_mixing(tables.get("mixing"))
