@@ -1,18 +1,17 @@
-"""Writes what a release does into the files that the tests of this folder compare with.
+"""Writes the files that the tests of this folder compare with.
 
-The releases are commits bc442e9, 4182ea3, f373017b, a50665bc, 81679313, d72f893e and f0f3beeb. To record with one,
-check it out and put it in front::
+A release's runs, and what came of them, are recorded with that release, and never again with later code. Check it out
+and put it in front::
 
-    git worktree add ../released bc442e9
-    PYTHONPATH=../released/src python tests/released/record.py digests    # or plans, stored, script
-    PYTHONPATH=../released/src python tests/released/record.py project bc442e9    # or homes f373017b
+    git worktree add ../released f0f3beeb
+    PYTHONPATH=../released/src python tests/released/record.py homes f0f3beeb    # or project f0f3beeb, stored, script
 
 Add a new release to `RELEASED_PROTOCOLS` in ``wire/pin.py``, and its runs to ``homes.py``. What a stopped run holds
 depends on timing: if ``test_homes.py`` finds that it is not what the run stands for, record it again. Add it
 with ``git add --force``, because some data is ignored on purpose.
 
-Results are recorded anew only where a fault of the release is mended, with the code that mends it. Then only the cases
-that it touches are named, and the commit message names the fault::
+Digests and plans guard refactorings. Where a change is meant to alter them, record the cases that it touches with
+today's code, and give the reason in the commit message::
 
     python tests/released/record.py digests "gossip ring" "gossip complete"
 
@@ -35,7 +34,7 @@ HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent))
 
 import shoal  # noqa: E402
-from released import runs, stored  # noqa: E402
+from released import projects, runs, stored  # noqa: E402
 from released.cases import PLANNED, cases  # noqa: E402
 
 
@@ -58,8 +57,6 @@ def plans(only: Sequence[str]) -> None:
 
 def project(words: Sequence[str]) -> None:
     """``project/stored/``: a release's runs, or those named after it; ``project/went_on.json``: what came of them."""
-    from released import projects  # it needs a newer release than `digests` does
-
     release, *only = words
     file = projects.PROJECT / "went_on.json"
     known = json.loads(file.read_text()) if file.exists() else {"runs": {}}

@@ -1,4 +1,4 @@
-"""Every mixing, codec, schedule and planner does what the released code does.
+"""Every mixing, codec, schedule and planner does what it did when it was recorded.
 
 ``digests.json`` holds the parameters, losses and bytes of small runs. Where the processor's kernels give the recorded
 bits, everything is compared to the bit; elsewhere losses and sums of parameters nearly. Bytes are equal everywhere.
