@@ -14,6 +14,7 @@ import pytest
 from sharded import shrink, text_of, write_texts
 from shoal import job as jobs
 from shoal.core import inputs, loading
+from shoal.core.state import checkpoint
 from shoal.core.tasks import with_task
 from shoal.data import tokens
 from shoal.data.shards import indexing
@@ -38,12 +39,12 @@ def _project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path / "project")
 
 
-def begun(source: str, keys: dict[str, Any] | None = None) -> Job:
+def begun(source: str, keys: dict[str, Any] | None = None, world: str = "open") -> Job:
     """The job of a run on the folder ``data``, with the record that an earlier version would have written."""
     written = {"data.source": source, "data.files": ["data"], "data.sequence": 16, "data.held_out": 0.3}
     job = with_task(jobs.load(write_job(Path(), written | (keys or {})), []))
     FOLDER.root.mkdir(parents=True)
-    job = relocation.store(job, FOLDER, "open")
+    job = relocation.store(job, FOLDER, world)
     inputs.write_record(FOLDER.inputs, inputs.record_in(FOLDER.inputs).model_copy(update={"reading": 0}))
     return job
 
@@ -80,6 +81,21 @@ def test_an_ignored_text_leaves_both_splits_and_the_other_texts_stay_where_they_
         assert {*earlier} & {*b"01"}
         assert not {*now} & {*b"01"}
         assert [now[letter] for letter in b"etaoin"] == [earlier[letter] for letter in b"etaoin"]
+
+
+@pytest.mark.parametrize("source", ["files", "shards"])
+def test_a_run_keeps_ignored_text_in_its_held_out_data_until_it_is_hosted(source: str) -> None:
+    Path("data/book.txt").write_text(text_of("prose", 40_000, 0))
+    for number, lines in enumerate((100, 6000)):
+        Path(f"data/secret-{number}.txt").write_text(f"{number} {number}{number}\n" * lines)
+    job = begun(source, world="processes")
+    checkpoint.commit(FOLDER.checkpoints, 1, [checkpoint.write_shard(FOLDER.checkpoints, 1, "a", {}, {}, {})], {})
+    Path("data/.gitignore").write_text("secret-*\n")
+
+    rereading.update(job, FOLDER)
+    assert [bool({*split} & {*b"01"}) for split in ids_of(job)] == [False, True]
+    rereading.update(job, FOLDER, hosted=True)
+    assert not any({*split} & {*b"01"} for split in ids_of(job))
 
 
 @pytest.mark.parametrize("source", ["records", "images"])

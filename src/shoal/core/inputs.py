@@ -80,6 +80,7 @@ class Record(BaseModel):
         reading: the `READING` that the run's copy of its data conforms to.
         earlier_digest: the `digest` before the copy was adapted to that; see `shoal.runtime.preparation.rereading`.
             Such a copy is read instead of the files, which might give other held-out data.
+        has_left_out: the adapted copy may still hold text from files that are left out, so members must not get it.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -92,6 +93,7 @@ class Record(BaseModel):
     outline: Outline | None
     reading: int = 0
     earlier_digest: str | None = None
+    has_left_out: bool = False
 
 
 class _NoSamples:

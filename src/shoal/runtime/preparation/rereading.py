@@ -49,9 +49,12 @@ class _Files:
     are_modified: bool
 
 
-def update(job: Job, folder: RunFolder) -> None:
+def update(job: Job, folder: RunFolder, *, hosted: bool = False) -> None:
     """Bring the run in `folder`, whose stored job is `job`, in line with today's rules. Call this before that job is
     written again.
+
+    Args:
+        hosted: the run goes on as a hosted one, even if it has not been one so far.
 
     Warns:
         Notice: says what now differs for the run, if anything does.
@@ -62,7 +65,8 @@ def update(job: Job, folder: RunFolder) -> None:
     changes = migrations.differences(folder.job)
     if not relocation.has_received_data(job):
         with warnings.catch_warnings(action="ignore", category=Notice):
-            changes += _compare_tokens(job, folder) if inputs.copy_of(job) is None else _revise_copy(job, folder)
+            has_copy = inputs.copy_of(job) is not None
+            changes += _revise_copy(job, folder, hosted=hosted) if has_copy else _compare_tokens(job, folder)
     if changes:
         warnings.warn(escaped(f"another version of Shoal began this run: {'; '.join(changes)}"), Notice, stacklevel=2)
 
@@ -77,13 +81,13 @@ def _compare_tokens(job: Job, folder: RunFolder) -> list[str]:
     return []
 
 
-def _revise_copy(job: Job, folder: RunFolder) -> list[str]:
+def _revise_copy(job: Job, folder: RunFolder, *, hosted: bool) -> list[str]:
     """Adapt the run's copy of its data, unless that conforms to `inputs.READING`. Returns a phrase for each change."""
     record = inputs.record_in(folder.inputs)
     if record is None:
         return []
-    is_hosted = record.world == "open"
-    is_current = record.reading >= inputs.READING
+    is_hosted = hosted or record.world == "open"
+    is_current = record.reading >= inputs.READING and not (is_hosted and record.has_left_out)
     if (is_current and record.earlier_digest is None) or not (is_hosted or checkpoint.committed(folder.checkpoints)):
         return []
     if (stamp := inputs.stamp_of(job)) is None:
@@ -96,11 +100,12 @@ def _revise_copy(job: Job, folder: RunFolder) -> list[str]:
     if is_current:
         return []
     with readable(), folder.claimed():
-        files = _files(job, session_ns, is_same=stamp == record.stamp)
+        files = _files(job, session_ns, is_same=stamp == record.stamp and not record.has_left_out)
         revise = _revise_index if inputs.has_index(job) else _revise_tokens
         changes = revise(job, folder, files, is_hosted=is_hosted)
         values = {"reading": inputs.READING, "stamp": record.stamp if files.are_modified else stamp}
-        record = record.model_copy(update={**values, "earlier_digest": record.digest})
+        values |= {"earlier_digest": record.digest, "has_left_out": bool(files.omitted) and not is_hosted}
+        record = record.model_copy(update=values)
         inputs.write_record(folder.inputs, record)
         if changes:
             inputs.write_record(folder.inputs, record.model_copy(update={"digest": loading.load_corpus(job).digest()}))
