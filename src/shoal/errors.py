@@ -25,10 +25,6 @@ class Notice(UserWarning):
     """A one-line warning for the user."""
 
 
-class Replaced(Notice):
-    """A requested feature was removed, and its successor is used instead."""
-
-
 class UserError(ShoalError):
     """A file, key or option is invalid.
 

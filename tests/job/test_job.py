@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoal import job
-from shoal.errors import Replaced, UserError
+from shoal.errors import UserError
 from shoal.job import Batch, Data, Job, Mix, Optim, Run, Simulate
 from shoal.utils import schema
 
@@ -224,9 +224,3 @@ def test_the_template_explains_every_key() -> None:
         for name, known in table.keys.items():
             assert known.description, f"{table.header} {name} has no description"
             assert any(line.removeprefix("# ").startswith(f"{name} = ") for line in lines)
-
-
-@pytest.mark.parametrize("name", ["torch-distributed", "in-process"])
-def test_a_transport_that_is_gone_is_replaced(tmp_path: Path, name: str) -> None:
-    with pytest.warns(Replaced, match=name):
-        assert job.load(write(tmp_path, f'[run]\ntransport = "{name}"')).run.transport == "streams"

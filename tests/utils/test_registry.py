@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import shoal
-from shoal.errors import Replaced, UserError
+from shoal.errors import UserError
 from shoal.utils import registry
 
 ROOT = Path(shoal.__file__).parent
@@ -88,11 +88,3 @@ def test_listing_everything_imports_neither_torch_nor_numpy() -> None:
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120)
     assert done.stdout.strip() == "set()"
-
-
-@pytest.mark.parametrize(("seam", "name"), sorted(registry.REPLACED))
-def test_what_is_gone_is_replaced_and_told(seam: str, name: str) -> None:
-    instead = registry.REPLACED[seam, name]
-    assert name not in registry.names(seam)
-    with pytest.warns(Replaced, match=f"^{seam} '{name}' is gone; '{instead}' is used instead$"):
-        assert registry.strategy(seam, name) is registry.strategy(seam, instead)

@@ -14,7 +14,6 @@ import ast
 import difflib
 import importlib
 import re
-import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache
@@ -24,7 +23,7 @@ from typing import Any
 
 from pydantic import BaseModel, ConfigDict
 
-from shoal.errors import Replaced, UserError
+from shoal.errors import UserError
 
 SEAMS: dict[str, str] = {
     "tasks": "what the model learns: its data, head, loss and metrics",
@@ -38,12 +37,6 @@ SEAMS: dict[str, str] = {
     "transport": "the network protocol between workers",
 }
 """Extension point (a package under ``shoal``) → its description for users."""
-
-REPLACED: dict[tuple[str, str], str] = {
-    ("transport", "in-process"): "streams",
-    ("transport", "torch-distributed"): "streams",
-}
-"""(extension point, name) of a removed strategy → its replacement."""
 
 
 class Options(BaseModel):
@@ -100,21 +93,12 @@ def constant(seam: str, name: str, attribute: str) -> Any:
     return None
 
 
-def current(seam: str, name: str) -> str:
-    """`name`, or with a warning its replacement if that strategy was removed."""
-    instead = REPLACED.get((seam, name))
-    if instead is not None:
-        warnings.warn(f"{seam} {name!r} is gone; {instead!r} is used instead", Replaced, stacklevel=2)
-    return instead or name
-
-
 def load(seam: str, name: str) -> ModuleType:
     """Import the module of strategy `name` at `seam`, or the module of a ``package.module:attribute``.
 
     Raises:
         UserError: no such strategy; the message offers the nearest name.
     """
-    name = current(seam, name)
     known = names(seam)
     if name in known:
         return importlib.import_module(f"shoal.{seam}.{name.replace('-', '_')}")

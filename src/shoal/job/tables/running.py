@@ -8,7 +8,7 @@ from typing import Any, Literal
 from pydantic import Field, field_validator, model_validator
 
 from shoal.job.tables.base import Table
-from shoal.utils import limits, registry
+from shoal.utils import limits
 from shoal.utils.units import Seconds, Share, WrongValueError
 
 
@@ -166,11 +166,6 @@ class Run(Table):
     def evaluation_period(self) -> int:
         """Steps between evaluations; 0 if there is only the last."""
         return self.eval_every or (math.ceil(self.steps / 10) if self.patience else 0)
-
-    @field_validator("transport")
-    @classmethod
-    def _current_transport(cls, name: str) -> str:
-        return registry.current("transport", name)
 
 
 class Simulate(Table):

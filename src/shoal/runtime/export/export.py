@@ -328,7 +328,7 @@ def trained(job: Job, saved: Found, peers: tuple[Peer, ...]) -> LoadedJob:
 
 
 def _warn_of_changed_classes(job: Job, corpus: Corpus, saved: Found) -> None:
-    """A run of an earlier version has not stored its classes."""
+    """Only for a run that has not stored its classes."""
     if job.data.labels or not getattr(corpus, "labels", None) or isinstance(corpus, OutlinedCorpus):
         return
     if not job.data.private and saved.meta.get("corpus", corpus.digest()) != corpus.digest():

@@ -98,7 +98,7 @@ def partition_graph(
         hint = "install one version of torch everywhere"
         raise UserError("the model's graph is not the one that was planned", hint=hint)
     ops = [op for segment in segments for op in segment.ops]
-    sent = {edge.value for route in plan.routes for edge in route.edges}  # older plans send frozen parameters too
+    sent = {edge.value for route in plan.routes for edge in route.edges}  # a plan may send frozen parameters too
     copies = {name for segment in segments for name in captured.graph.frozen_inputs(segment.ops)} - sent
     model = _pruned(whole.model, captured.parameters(ops) | trained | copies, captured.buffers(ops))
     return replace(whole, model=model), captured
