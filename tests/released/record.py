@@ -43,6 +43,8 @@ def digests(only: Sequence[str]) -> None:
     file = HERE / "digests.json"
     known = json.loads(file.read_text())["cases"] if only else {}
     with runs.steady() as process:
+        if only and process.submit(runs.canary).result() != json.loads(file.read_text())["canary"]:
+            raise SystemExit("this processor computes other bits than the recorded one, so record all cases")
         found = {n: known[n] if only and n not in only else process.submit(runs.run, c).result() for n, c in cases()}
         write(file, {"canary": process.submit(runs.canary).result(), "cases": found})
 
