@@ -302,13 +302,15 @@ main(["version"])
 
 
 @pytest.mark.system
-def test_a_transport_that_is_gone_is_one_line(tmp_path: Path) -> None:
-    (tmp_path / "job.toml").write_text('run = { transport = "in-process", steps = 0 }')
-    words = [sys.executable, "-m", "shoal", "plan", str(tmp_path / "job.toml")]
-    ran = forks.run(words)
-    told, refused = ran.stderr.splitlines()
-    assert told == "shoal: transport 'in-process' is gone; 'streams' is used instead"
-    assert "run.steps" in refused
+def test_a_notice_is_one_line() -> None:
+    program = """
+import warnings
+from shoal.cli import listing, main
+from shoal.errors import Notice
+listing.version = lambda: warnings.warn("take care", Notice)
+main.main(["--version"])
+"""
+    assert forks.run([sys.executable, "-c", program]).stderr == "shoal: take care\n"
 
 
 @pytest.mark.system

@@ -12,8 +12,9 @@ from torch import Tensor, nn
 from miniatures import BATCH, adapted, loss_and_gradients, saved_by
 from shoal.core.graph.operators.capture import capture
 from shoal.models import quantize, stored
-from shoal.models.compact import BLOCK, Kind, Matrix, compact
+from shoal.models.compact import Kind, Matrix, compact
 from shoal.models.losses import next_token
+from shoal.models.quantize import BLOCK
 from shoal.utils import placeholders
 from shoal.utils.tensors import mark_base_weight
 

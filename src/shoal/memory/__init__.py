@@ -10,28 +10,12 @@ simulations share these models. `make` constructs the strategy.
 
 from shoal.memory._gradients import Gradients
 from shoal.memory._keeper import Keeper
-from shoal.memory._moves import Bus, Move, Streams, Times, times
+from shoal.memory._moves import Bus, Move, times
 from shoal.memory._place import Place, is_large
-from shoal.memory._protocol import Memory, cost, make
+from shoal.memory._protocol import cost, make
 from shoal.memory._spill import evict as evict
 from shoal.memory._spill import spilling as spilling
 from shoal.memory._spill import unspill as unspill
-from shoal.memory._types import Below, Cost, Part
+from shoal.memory._types import Below, Part
 
-__all__ = [
-    "Below",
-    "Bus",
-    "Cost",
-    "Gradients",
-    "Keeper",
-    "Memory",
-    "Move",
-    "Part",
-    "Place",
-    "Streams",
-    "Times",
-    "cost",
-    "is_large",
-    "make",
-    "times",
-]
+__all__ = ["Below", "Bus", "Gradients", "Keeper", "Move", "Part", "Place", "cost", "is_large", "make", "times"]

@@ -12,6 +12,6 @@ made by the local optimizer. d_i(t) is worker i's step for its gradient at x_i(t
 
 from shoal.mixing._groups import Groups, mixing_of
 from shoal.mixing._protocol import Context, Mixing, Traits
-from shoal.mixing.fit import Reason, Setting, traits_of, unfit
+from shoal.mixing.fit import Setting, traits_of, unfit
 
-__all__ = ["Context", "Groups", "Mixing", "Reason", "Setting", "Traits", "mixing_of", "traits_of", "unfit"]
+__all__ = ["Context", "Groups", "Mixing", "Setting", "Traits", "mixing_of", "traits_of", "unfit"]

@@ -55,7 +55,6 @@ class Traits:
     rests: bool = False  # lets a worker skip steps, which a pipeline stage cannot do
     islands: bool = False  # the nodes of its topology are islands, each named after its first peer
     servers: bool = False  # the first `options.servers` peers get no samples
-    directed_ok: bool = False  # has no effect: every algorithm that takes a topology accepts an asymmetric W(t)
     replicas_equal: bool = False  # all workers hold the same parameters after every step
     shards: bool = False  # only one owner of each bucket keeps its optimizer state
     gathers: bool = False  # can also shard the parameters, which `settle` then fetches; see `Gathering`

@@ -18,7 +18,6 @@ import torch
 from torch import Tensor, nn
 
 from shoal.models import upcasts
-from shoal.models.quantize import BLOCK as BLOCK
 from shoal.models.quantize import nf4_levels, quantize, shapes
 from shoal.models.stored import Stored
 from shoal.models.swapping import swap

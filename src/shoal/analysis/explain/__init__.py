@@ -6,30 +6,20 @@ simulates the run again with the recorded durations. `advise` does so with one c
 change that the user requests. `attained` turns the recorded durations into device speeds for later predictions.
 """
 
-from shoal.analysis.explain.advice import Advice, advise
 from shoal.analysis.explain.attained import attained
 from shoal.analysis.explain.causes import Cause, Worker
-from shoal.analysis.explain.change import Change, asked
 from shoal.analysis.explain.explanation import Answer, Explanation, explain
-from shoal.analysis.explain.graph import Collective, Computation, Graph, Piece, Transfer
-from shoal.analysis.explain.resimulation import Case, Replayer
+from shoal.analysis.explain.graph import Computation, Graph, Piece, Transfer
 
 __all__ = [
-    "Advice",
     "Answer",
-    "Case",
     "Cause",
-    "Change",
-    "Collective",
     "Computation",
     "Explanation",
     "Graph",
     "Piece",
-    "Replayer",
     "Transfer",
     "Worker",
-    "advise",
-    "asked",
     "attained",
     "explain",
 ]

@@ -5,7 +5,7 @@ A *coflow* is a set of transfers that is useful only when all of them have arriv
 a ranking.
 """
 
-from shoal.core.coflows.graph import Graph, Node, Timeline, timeline
+from shoal.core.coflows.graph import Graph, Node, timeline
 from shoal.core.coflows.policies import POLICIES, order
 
-__all__ = ["POLICIES", "Graph", "Node", "Timeline", "order", "timeline"]
+__all__ = ["POLICIES", "Graph", "Node", "order", "timeline"]

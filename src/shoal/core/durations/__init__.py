@@ -6,8 +6,8 @@ from its `Sizes`, within the measured range. `seconds_of` sums the predictions f
 
 from shoal.core.durations.curve import Curve, Side
 from shoal.core.durations.fit import Point, fit
-from shoal.core.durations.known import KNOWN, Example, Known
-from shoal.core.durations.layers import Estimate, seconds_of
+from shoal.core.durations.known import KNOWN, Example
+from shoal.core.durations.layers import seconds_of
 from shoal.core.durations.sizes import Sizes
 
-__all__ = ["KNOWN", "Curve", "Estimate", "Example", "Known", "Point", "Side", "Sizes", "fit", "seconds_of"]
+__all__ = ["KNOWN", "Curve", "Example", "Point", "Side", "Sizes", "fit", "seconds_of"]

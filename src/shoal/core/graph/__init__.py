@@ -10,6 +10,6 @@ may cut. There are two kinds (`choice` picks one):
 """
 
 from shoal.core.graph.operators.splitting import split
-from shoal.core.graph.opgraph import Kind, Layer, Op, OpGraph, Region, Value
+from shoal.core.graph.opgraph import Layer, Op, OpGraph, Region, Value
 
-__all__ = ["Kind", "Layer", "Op", "OpGraph", "Region", "Value", "split"]
+__all__ = ["Layer", "Op", "OpGraph", "Region", "Value", "split"]

@@ -6,6 +6,5 @@ from shoal.core.state.gate import Gate
 from shoal.core.state.gradient_hooks import Watch
 from shoal.core.state.layout import plan_blocks
 from shoal.core.state.team import Team
-from shoal.core.state.wrapped_blocks import LentBlock, ShardBlock
 
-__all__ = ["Block", "Gate", "LentBlock", "ShardBlock", "Team", "Watch", "make_blocks", "plan_blocks"]
+__all__ = ["Block", "Gate", "Team", "Watch", "make_blocks", "plan_blocks"]

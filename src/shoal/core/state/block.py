@@ -249,13 +249,9 @@ class Block:
         """The weight in `wire`: this worker's after `seal`, the sum over peers after a reduction."""
         return float(self.wire[self.numel])
 
-    def square_norm(self, wire: Tensor | None = None) -> float:
-        """Sum of squares of the mean gradient ``g / weight()``; NaN or infinite exactly if the gradient is.
-
-        Args:
-            wire: a vector to read instead of the bucket's own `wire`.
-        """
-        (square,) = square_norms([(self, wire)])
+    def square_norm(self) -> float:
+        """Sum of squares of the mean gradient ``g / weight()``; NaN or infinite exactly if the gradient is."""
+        (square,) = square_norms([(self, None)])
         return square
 
     def own_gradient_finite(self) -> bool:

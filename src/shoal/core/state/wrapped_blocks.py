@@ -6,19 +6,13 @@ plain loop. A synchronisation algorithm that exchanges gradients gets a copy.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from weakref import WeakKeyDictionary
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from shoal.core.plan import BlockSpec
 from shoal.core.state.block import Block
-from shoal.core.state.storage import Shards
-from shoal.core.world import Owners
-from shoal.errors import UserError
-from shoal.utils.tensors import held
 
 wrapped_parameters = WeakTensorKeyDictionary()
 """Each parameter of an open wrapper → the id of its optimizer. No other wrapper may train it."""
@@ -72,52 +66,3 @@ def scatter(block: Block, *, sparse: bool) -> None:
             if p.grad is None or p.grad.grad_fn is not None:
                 p.grad = torch.empty_like(p)
             torch.mul(total, factor, out=p.grad)
-
-
-class LentBlock(Block):
-    """A bucket without an optimizer, for the user's own loop. With `gradients`, `wire` is allocated at once."""
-
-    sparse = False
-    """Whether the loop's optimizer takes sparse gradients only."""
-
-    def __init__(self, spec: BlockSpec, owners: Owners, params: Sequence[nn.Parameter], *, gradients: bool) -> None:
-        super().__init__(spec, owners, params, None)
-        self._memory: Sequence[Tensor] = self._parameter_views
-        if gradients:
-            self.allocate_wire()
-
-    def gather(self, weight: float) -> None:
-        """See the function `gather`."""
-        gather(self, weight)
-
-    def scatter(self) -> None:
-        """See the function `scatter`."""
-        scatter(self, sparse=self.sparse)
-
-    def give_back(self) -> None:
-        """Let another wrapper train the parameters."""
-        for p in self.params:
-            wrapped_parameters.pop(p, None)
-
-    def check_lent(self) -> None:
-        """Check that the parameters are still in the bucket's memory.
-
-        Raises:
-            UserError: one was moved or cast.
-        """
-        for piece, p, place in zip(self.spec.slices, map(held, self.params), self._memory, strict=True):
-            if p.data_ptr() != place.data_ptr() or p.dtype != self.x.dtype:
-                raise UserError(
-                    f"parameter {piece.name!r} has left its block: the model was moved or cast after it was wrapped",
-                    hint="call model.to(...), .half() and load_state_dict(assign=True) before wrapping it",
-                )
-
-
-class ShardBlock(LentBlock):
-    """A `LentBlock` whose parameters stay in place, as with FSDP2; `shards` are their parts in this process."""
-
-    def __init__(
-        self, spec: BlockSpec, owners: Owners, params: Sequence[nn.Parameter], shards: Sequence[Tensor]
-    ) -> None:
-        Block.__init__(self, spec, owners, params, None, home=Shards(shards))
-        self._memory = tuple(shards)

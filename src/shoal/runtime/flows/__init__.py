@@ -7,7 +7,7 @@ neighbours. `Finder` runs the routers of one peer through its `World`.
 
 from shoal.runtime.flows.finding import Finder, flows_of
 from shoal.runtime.flows.messages import Place
-from shoal.runtime.flows.network import Flow, put_together, way_cost
+from shoal.runtime.flows.network import Flow, put_together
 from shoal.runtime.flows.router import Around, Router
 
-__all__ = ["Around", "Finder", "Flow", "Place", "Router", "flows_of", "put_together", "way_cost"]
+__all__ = ["Around", "Finder", "Flow", "Place", "Router", "flows_of", "put_together"]

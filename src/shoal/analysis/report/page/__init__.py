@@ -4,7 +4,7 @@
 models enters the page only through `element.tag`, which escapes it.
 """
 
-from shoal.analysis.report.page.content import Told, gather
+from shoal.analysis.report.page.content import gather
 from shoal.analysis.report.page.document import document, write_page
 
-__all__ = ["Told", "document", "gather", "write_page"]
+__all__ = ["document", "gather", "write_page"]
