@@ -223,16 +223,14 @@ def test_labels_keep_their_names_and_their_order(shoal, hub, capsys):
     assert classes_of(shoal, capsys, "bert", "zoo/films") == [("worse", 1), ("better", 2)]
 
 
-def test_only_an_earlier_run_keeps_the_nulls_of_its_copy(hub, monkeypatch):
+def test_a_stored_run_keeps_the_name_of_its_copy_which_no_new_run_takes(hub, monkeypatch):
     records = [{"answer": {"x": 1}}, {"answer": {"y": 2}}]
     hub.add("zoo/calls", {"train.parquet": parquet(datasets.Dataset.from_list(records))})
     fetch = partial(copies.fetch, names.parse("zoo/calls"), key="DATA", default_splits=["train"])
     present = fetch()
     stored_path = present.path.with_name("train.jsonl")
-    resumed = fetch(earlier=names.origins_of([str(stored_path)]))
-    assert resumed.path == stored_path and records_in([stored_path])[0] == {"answer": {"x": 1, "y": None}}
-    present.path.unlink()
-    assert records_in([fetch().path]) == records
+    rebuilt = fetch(earlier=names.origins_of([str(stored_path)]))
+    assert rebuilt.path == stored_path and records_in([stored_path]) == records
     present.path.unlink()
     go_offline(monkeypatch)
     with pytest.raises(source.Unreachable):

@@ -2,7 +2,6 @@
 
 import datetime
 import decimal
-import hashlib
 import json
 import random
 from pathlib import Path
@@ -104,8 +103,8 @@ def frame_of(records, kind):
     )
 
 
-def copy_of(data, folder, **options):
-    (path,) = in_memory.paths_of(data, folder, **options)
+def copy_of(data, folder):
+    (path,) = in_memory.paths_of(data, folder)
     return path
 
 
@@ -241,23 +240,6 @@ def test_columns_of_media_are_refused_under_any_name(tmp_path, feature, describe
         with pytest.raises(UserError, match=f'has {described} in "x"'):
             load(tmp_path, files=[path])
         assert shown(load(tmp_path, files=[path], text_only=True)[0]) == ["user: Q assistant: [A]"]
-
-
-def test_earlier_runs_keep_the_values_of_arrow_and_find_their_copy(tmp_path):
-    features = datasets.Features(answer={"x": datasets.Value("float32"), "y": datasets.ClassLabel(names=["a"])})
-    dataset = datasets.Dataset.from_list([{"answer": {"x": 0.1, "y": None}}, {"answer": {"x": 12, "y": 0}}], features)
-    dataset.to_parquet(tmp_path / "a.parquet")
-    earlier = [{"x": 0.10000000149011612, "y": None}, {"x": 12.0, "y": 0}]
-
-    text = "".join(json.dumps({"answer": answer}) + "\n" for answer in earlier)
-    copy = tmp_path / "data" / f"records-{hashlib.sha256(text.encode()).hexdigest()[:8]}.jsonl"
-    present = copy_of(dataset, tmp_path, resumes=True)
-    write(tmp_path / "job/1/job.toml", [str(copy)])
-    assert copy_of(dataset, tmp_path) == present != str(copy)
-    for data in (dataset, iter(dataset.to_list())):
-        assert copy_of(data, tmp_path, resumes=True) == str(copy) and copy.read_text() == text
-    write(tmp_path / "job/2/job.toml", [present])
-    assert copy_of(dataset, tmp_path, resumes=True) == present
 
 
 @pytest.mark.parametrize("nested", [False, True])

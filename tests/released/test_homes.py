@@ -242,7 +242,8 @@ def test_settings_and_copies_of_datasets_are_read(name: str, members: Homes, mon
         assert cache.last_use("hub-datasets/zoo/sums") is not None
 
         dataset = dataset_names.parse("zoo/clothes")
-        copy = copies.fetch(dataset, key="DATA", default_splits=["train"], fields=["image", "kind"])
+        stored = dataset_names.origins_of(map(str, dataset_names.folder_of("zoo/clothes").rglob("train*")))
+        copy = copies.fetch(dataset, key="DATA", default_splits=["train"], earlier=stored, fields=["image", "kind"])
         images = find_images([str(copy.path)], None, Path(), mock.Mock(), validates=False)
         assert tuple(image.label for image in images) == homes.IMAGE_CLASSES
 

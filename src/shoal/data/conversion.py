@@ -21,7 +21,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
-from shoal.data import attachments, earlier_tables
+from shoal.data import attachments
 from shoal.data.content import plain, words_in
 from shoal.data.formats.values import is_image, json_value
 from shoal.data.records.files import FIRST
@@ -115,7 +115,6 @@ def convert(
     images: Sequence[str] = (),
     given_fields: Sequence[str] = (),
     read: Callable[[str], bytes] = read_file,
-    as_earlier: bool = False,
 ) -> Converted:
     """Write `records` into the empty `folder`. Fields that cannot be stored are left out, with a `Notice`.
 
@@ -124,7 +123,6 @@ def convert(
         images: the fields that hold an image as ``{"bytes": …, "path": …}``. Pillow's images are recognised.
         given_fields: ``data.fields``, which select the image and its class.
         read: returns the content of an image that has only a path.
-        as_earlier: write the values as `shoal.data.earlier_tables` does, and no stand-ins.
 
     Raises:
         UserError: there are no records, nothing of them can be stored, or their images have no classes.
@@ -148,7 +146,7 @@ def convert(
     if label is not None:
         image = next((name for name in given_fields if name in images), images[0])
         image_writer = _ImageWriter(folder / _IMAGES, image=image, label=label, names=classes.get(label), read=read)
-    encoder = _Encoder(images, as_earlier=as_earlier)
+    encoder = _Encoder(images)
     has_records = has_text or image_writer is None
     digest = hashlib.sha256()
     with (folder / _RECORDS).open("wb") as file:
@@ -191,22 +189,17 @@ class _Encoder:
         images: the fields of images, which are never encoded.
     """
 
-    def __init__(self, images: Sequence[str], *, as_earlier: bool) -> None:
+    def __init__(self, images: Sequence[str]) -> None:
         self._images = images
-        self._as_earlier = as_earlier
-        self._dumps = json.JSONEncoder(default=earlier_tables.encodable if as_earlier else None).encode
         self._left_out = dict[str, str]()
         self._has_content = False
 
     def line(self, record: Record) -> bytes:
-        if self._as_earlier:
-            values = {name: value for name, value in record.items() if name not in self._images}
-        else:
-            values = json_value({**record, **{name: _stand_in(record.get(name)) for name in self._images}})
+        values = json_value({**record, **{name: _stand_in(record.get(name)) for name in self._images}})
         try:
-            text = self._dumps(values)
+            text = json.dumps(values)
         except TypeError:
-            text = self._dumps(self._storable(values))
+            text = json.dumps(self._storable(values))
         self._has_content |= text != "{}"
         return f"{text}\n".encode()
 
@@ -214,7 +207,7 @@ class _Encoder:
         kept = {}
         for name, value in record.items():
             try:
-                self._dumps({name: value})
+                json.dumps({name: value})
             except TypeError:
                 self._left_out[name] = type(value).__name__
             else:

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import glob
 import os
-import re
 import tempfile
 import warnings
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
-from shoal.data import conversion, earlier_tables, tables
+from shoal.data import conversion, tables
 from shoal.data.splits import SPLIT_NAMES
 from shoal.errors import Notice, UserError
 from shoal.utils import progress
@@ -21,7 +19,6 @@ from shoal.utils.files import make_untracked
 
 _LONGEST_PATH = 4096
 _FOLDER = "data"
-_COPY = re.compile(r"(?:records|images)-[0-9a-f]{8}")
 
 
 def splits_of(data: Any, validation: Any = None) -> tuple[Any, Any]:
@@ -52,10 +49,6 @@ def class_names(data: Any) -> dict[str, Sequence[str]]:
 def paths_of(data: Any, runs: Path, *, resumes: bool = False) -> list[str]:
     """The paths that `data` names, or that of a file or folder in `runs` with its records, named after their content.
 
-    Args:
-        resumes: if only the copy that an earlier version made of `data` has a run in `runs`, return that one. An
-            iterator may then be read into memory.
-
     Raises:
         UserError: it is neither, or its records cannot be stored.
     """
@@ -63,29 +56,7 @@ def paths_of(data: Any, runs: Path, *, resumes: bool = False) -> list[str]:
         return [os.fspath(data)]
     if not isinstance(data, Iterable) and not hasattr(data, "__getitem__"):
         raise _neither()
-    copies = _copies_with_runs(runs) if resumes else set[str]()
-    if copies and isinstance(data, Iterator):
-        data = list(data)
-    paths = _paths(data, runs)
-    if not copies or Path(paths[0]).parent != runs / _FOLDER or Path(paths[0]).stem in copies:
-        return paths
-    with suppress(UserError, ImportError), warnings.catch_warnings(action="ignore", category=Notice):
-        return _paths(data, runs, earlier_copies=copies) or paths
-    return paths
-
-
-def _copies_with_runs(runs: Path) -> set[str]:
-    """The names of the copies that the jobs of stored runs mention."""
-    names = set[str]()
-    for job in runs.glob("*/*/job.toml"):
-        with suppress(OSError):
-            names.update(_COPY.findall(job.read_text("utf-8", "replace")))
-    return names
-
-
-def _paths(data: Any, runs: Path, earlier_copies: Collection[str] = ()) -> list[str]:
-    """With `earlier_copies`, the one of those that an earlier version makes of `data`, or nothing."""
-    rest = iter((earlier_tables if earlier_copies else tables).rows_of(data))
+    rest = iter(tables.rows_of(data))
     first = list(islice(rest, 1))
     if not first:
         raise _neither()
@@ -97,7 +68,7 @@ def _paths(data: Any, runs: Path, earlier_copies: Collection[str] = ()) -> list[
         if not _are_texts(items):
             return [os.fspath(item) for item in items]
         items = [{"text": item} for item in items]
-    return _write(_records(items), runs / _FOLDER, source=data, earlier_copies=earlier_copies)
+    return [str(_write(_records(items), runs / _FOLDER, source=data))]
 
 
 def _neither() -> UserError:
@@ -111,22 +82,15 @@ def _records(items: Iterable[Any]) -> Iterator[conversion.Record]:
         yield {"messages": item} if isinstance(item, list) else item
 
 
-def _write(
-    records: Iterable[conversion.Record], folder: Path, *, source: Any, earlier_copies: Collection[str]
-) -> list[str]:
+def _write(records: Iterable[conversion.Record], folder: Path, *, source: Any) -> Path:
     try:
         make_untracked(folder)
         with tempfile.TemporaryDirectory(prefix=".", dir=folder) as aside:
             converted = conversion.convert(
-                records,
-                Path(aside),
-                key="data",
-                classes=class_names(source),
-                images=tables.image_columns(source),
-                as_earlier=bool(earlier_copies),
+                records, Path(aside), key="data", classes=class_names(source), images=tables.image_columns(source)
             )
             name = f"{'records' if converted.images is None else 'images'}-{converted.digest[:8]}"
-            return [] if earlier_copies and name not in earlier_copies else [str(converted.move_to(folder / name))]
+            return converted.move_to(folder / name)
     except OSError as error:
         raise UserError(f"it cannot be copied to {folder} ({error})", key="data") from error
     except RecursionError:

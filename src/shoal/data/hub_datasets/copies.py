@@ -71,7 +71,7 @@ def fetch(
         key: the argument that has named them, for errors.
         default_splits: keys of `SPLIT_NAMES`, by preference, for a name without a split.
         earlier: datasets that the run has used, by preference. The same repository keeps its commit, and the same
-            records keep the version of their copy.
+            records keep their copy.
         fields: ``data.fields``, which may select an image and its class.
 
     Raises:
@@ -150,18 +150,16 @@ class Fetcher:
     def copy(self, default_splits: Sequence[str], fields: Sequence[str] | None) -> Copy:
         selection = self.select(default_splits)
         selects_image = any(field in selection.images for field in fields or ())
+        wanted = replace(selection.dataset, fields=tuple(fields or ()) if selects_image else ())
+        dataset = next((each for each in self._earlier if each == wanted), wanted)
         with self._storing():
-            dataset = self._with_version(
-                replace(selection.dataset, fields=tuple(fields or ()) if selects_image else ())
-            )
             path = conversion.find(dataset.stem) or self._download(dataset)
         self.record_use()
         classes = {field: names for field, names in selection.classes.items() if field in (dataset.fields or [field])}
         return Copy(dataset=dataset, path=path, classes=classes, images=selection.images, held_out=selection.held_out)
 
     def has_copy(self, dataset: PinnedDataset) -> bool:
-        """Whether the cache has a copy of any version."""
-        return any(conversion.find(each.stem) for each in (dataset, replace(dataset, version=1)))
+        return conversion.find(dataset.stem) is not None
 
     def listing(self, dataset: PinnedDataset) -> Listing:
         """The files of a dataset that `select` has returned."""
@@ -186,16 +184,6 @@ class Fetcher:
             problem = f"it cannot be stored ({hub.summary(error)})"
             hint = "free some space for Shoal's cache, or make it writable"
             raise UserError(problem, key=self._key, value=self._name.text, hint=hint) from error
-
-    def _with_version(self, dataset: PinnedDataset) -> PinnedDataset:
-        """A new run takes a copy of version 1 only if it has nothing but images."""
-        for each in self._earlier:
-            if replace(each, version=dataset.version) == dataset:
-                return each
-        first = replace(dataset, version=1)
-        if conversion.find(dataset.stem) or (path := conversion.find(first.stem)) is None:
-            return dataset
-        return first if path.is_dir() and conversion.texts_beside(path) is None else dataset
 
     def _configuration(self) -> tuple[str, str | None]:
         """The configuration, and the split if the name has one."""

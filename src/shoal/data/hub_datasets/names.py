@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import quote, unquote
 
@@ -30,7 +30,7 @@ _PINNED = re.compile(
 _COPY = re.compile(
     rf"/{_FOLDER}/(?P<repository>[^/]+/[^/]+)/(?P<commit>[0-9a-f]{{40}})/(?P<configuration>[^/]+)"
     r"/(?P<split>[^/-]+?)(?:-(?P<start>[0-9]+)-(?P<stop>[0-9]+))?(?:-by-(?P<fields>[^/]+?))?"
-    r"(?:@(?P<version>[0-9]))?(?:\.jsonl)?$"
+    r"(?P<ending>(?:@[0-9])?)(?:\.jsonl)?$"
 )
 
 
@@ -70,7 +70,7 @@ class PinnedDataset:
 
     Args:
         fields: the image and its class, if the user has selected them.
-        version: of its copy. `shoal.data.earlier_tables` writes version 1.
+        ending: of its copy's name. A stored job may have another, under which its run keeps its copy.
     """
 
     repository: str
@@ -79,7 +79,7 @@ class PinnedDataset:
     split: str
     rows: range | None = None
     fields: tuple[str, ...] = ()
-    version: int = 2
+    ending: str = field(default="@2", compare=False)
 
     def __str__(self) -> str:
         name = f"{self.repository}@{self.commit}:{self.configuration}:{self.split}"
@@ -95,9 +95,7 @@ class PinnedDataset:
             name += f"-{self.rows.start}-{self.rows.stop}"
         if self.fields:
             name += f"-by-{'+'.join(map(file_name, self.fields))}"
-        if self.version > 1:
-            name += f"@{self.version}"
-        return folder_of(self.repository) / self.commit / file_name(self.configuration) / name
+        return folder_of(self.repository) / self.commit / file_name(self.configuration) / f"{name}{self.ending}"
 
 
 def folder_of(repository: str) -> Path:
@@ -138,7 +136,7 @@ def _origin_of(path: str) -> PinnedDataset | None:
         split=unquote(match["split"]),
         rows=None if match["stop"] is None else range(int(match["start"]), int(match["stop"])),
         fields=() if match["fields"] is None else tuple(map(unquote, match["fields"].split("+"))),
-        version=int(match["version"] or 1),
+        ending=match["ending"],
     )
 
 

@@ -15,7 +15,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, TypedDict
 
-from shoal.data import conversion, earlier_tables, tables
+from shoal.data import conversion, tables
 from shoal.data.hub_datasets.names import DatasetName, PinnedDataset
 from shoal.errors import UserError
 from shoal.utils import hub, progress
@@ -117,8 +117,7 @@ class DatasetSource:
 
         def download(datasets: Any, options: dict[str, str], transfer: hub.Transfer) -> conversion.Converted:
             stream = self._open(datasets, dataset.configuration, options)[dataset.split]
-            as_earlier = dataset.version == 1
-            records = transfer.watched(earlier_tables.hub_rows(stream) if as_earlier else tables.rows_of(stream))
+            records = transfer.watched(tables.rows_of(stream))
             if dataset.rows is not None:
                 records = islice(records, dataset.rows.start, dataset.rows.stop)
             return conversion.convert(
@@ -129,7 +128,6 @@ class DatasetSource:
                 images=tables.image_columns(stream),
                 given_fields=dataset.fields,
                 read=_read_image,
-                as_earlier=as_earlier,
             )
 
         return self._run(download, dataset.commit)
