@@ -22,7 +22,7 @@ from hypothesis import settings
 
 from shoal.compress import _fused
 from shoal.runtime.worlds.process_addresses import ask_again_soon
-from shoal.utils.hub import LONGEST_TIMEOUT_S
+from shoal.utils.hub_requests import LONGEST_TIMEOUT_S
 
 ask_again_soon()
 logging.getLogger().addHandler(logging.NullHandler())  # libraries do not log into a command's captured errors

@@ -77,6 +77,7 @@ class Server(ThreadingHTTPServer):
         self.range_limit: int | None = None
         """As in `hubs.Server`."""
         self.stalls = False
+        self.fault: hubs.Fault | None = None
         self.ranges = list[tuple[str, int]]()
         """The file and the number of bytes of each range that was served."""
         self.failures = list[tuple[int, dict[str, str]]]()
@@ -279,7 +280,7 @@ def serving(home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     yield server
     server.ended.set()
     for thread in threading.enumerate():
-        if thread.name == "hub":  # an abandoned request must end while the libraries still use this server
+        if thread.name == "detached":  # an abandoned request must end while the libraries still use this server
             thread.join(30)
     server.shutdown()
     server.server_close()

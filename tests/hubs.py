@@ -5,8 +5,10 @@ from __future__ import annotations
 import hashlib
 import json
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -14,6 +16,19 @@ from typing import Any
 import pytest
 
 FIRST, SECOND = "a" * 40, "b" * 40
+
+
+@dataclass
+class Fault:
+    """What the next `times` requests meet that have each of the words `on` in their method, path and range.
+
+    Args:
+        kind: a status; "cut", where the connection ends in the middle of the answer; or "silent", where it stays open.
+    """
+
+    kind: int | str
+    on: str
+    times: int = 10**6
 
 
 class Server(ThreadingHTTPServer):
@@ -29,6 +44,7 @@ class Server(ThreadingHTTPServer):
         self.range_limit: int | None = None
         """The bytes after which the answer to a range breaks off, or stalls if `stalls` is set."""
         self.stalls = False
+        self.fault: Fault | None = None
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -39,10 +55,7 @@ class Handler(BaseHTTPRequestHandler):
         about = self.path.startswith("/api/models/")
         _, name, _, revision, file = (*self.path.removeprefix("/api/models").split("/")[1:], "", "", "")[:5]
         commit = self.server.main if revision in ("", "main") else revision
-        if name == "silent" or (name == "stalls" and self.command == "GET" and file.endswith(".safetensors")):
-            self.server.ended.wait(30)
-            self.answer(404, b"")
-        elif self.server.refusals.get("about" if about else file):
+        if self.server.refusals.get("about" if about else file):
             self.server.refusals["about" if about else file] -= 1
             self.answer(429, b"", {"Retry-After": "0"})
         elif name == "forbidden" and not about:
@@ -55,10 +68,11 @@ class Handler(BaseHTTPRequestHandler):
             files = [{"rfilename": path.name} for path in self.server.commits[commit].iterdir()]
             self.answer(200, json.dumps({"id": name, "sha": commit, "siblings": files}).encode())
         elif asked := self.headers.get("Range"):
-            first, last = map(int, asked.removeprefix("bytes=").split("-"))
+            content = (self.server.commits[commit] / file).read_bytes()
+            first, last = (int(end or len(content) - 1) for end in asked.removeprefix("bytes=").split("-"))
             self.server.range_bytes += last + 1 - first
             self.server.tokens.add(self.headers.get("Authorization"))
-            self.answer(206, (self.server.commits[commit] / file).read_bytes()[first : last + 1])
+            self.answer(206, content[first : last + 1])
         else:
             content = (self.server.commits[commit] / file).read_bytes()
             self.server.downloaded += [file] * (self.command == "GET")
@@ -68,18 +82,42 @@ class Handler(BaseHTTPRequestHandler):
         self.do_GET()
 
     def answer(self, status: int, content: bytes, headers: dict[str, str] | None = None) -> None:
+        limit = self.server.range_limit if status == 206 else None
+        stalls = self.server.stalls
+        fault = self.server.fault
+        request = f"{self.command} {self.path} {self.headers.get('Range')}"
+        if fault and fault.times and all(word in request for word in fault.on.split()):
+            fault.times -= 1
+            if isinstance(fault.kind, int):
+                status, content, headers = fault.kind, b"", None
+            else:
+                limit, stalls = min(len(content) // 2, 1000), fault.kind == "silent"
         self.send_response(status)
         for name, value in {"Content-Length": str(len(content)), **(headers or {})}.items():
             self.send_header(name, value)
-        self.end_headers()
-        limit = self.server.range_limit if status == 206 else None
-        with suppress(ConnectionError):  # the client has the rest from another source
+        with suppress(ConnectionError):  # the client has given up, or has the rest from another source
+            self.end_headers()
             self.wfile.write(b"" if self.command == "HEAD" else content[:limit])
-        if limit is not None and self.server.stalls:
+        if limit is not None and stalls:
             self.server.ended.wait(600)
 
     def log_message(self, format: str, *args: Any) -> None:
         pass
+
+
+def hurry(monkeypatch: pytest.MonkeyPatch, *, timeout_s: float = 60.0, patience_s: float = 60.0) -> None:
+    """Neither Shoal nor the libraries pause long between retries. Each timeout is `timeout_s`."""
+    sleep = time.sleep
+    monkeypatch.setattr(time, "sleep", lambda duration_s: sleep(duration_s / 10_000))
+    for name in ("RETRY_S", "LONGEST_RETRY_S"):
+        monkeypatch.setattr(f"shoal.utils.hub_requests.{name}", 0.005)
+    for name in ("OUTAGE_S", "FIRST_CONTACT_S", "RATE_LIMIT_S"):
+        monkeypatch.setattr(f"shoal.utils.hub_requests.{name}", patience_s)
+    for name in ("utils.hub_requests.ANSWER_S", "utils.hub_requests.SILENCE_S", "data.hub_datasets.source.ANSWER_S"):
+        monkeypatch.setattr(f"shoal.{name}", timeout_s)
+    for name in ("ETAG", "DOWNLOAD"):
+        monkeypatch.setattr(f"huggingface_hub.constants.HF_HUB_{name}_TIMEOUT", timeout_s)
+    monkeypatch.setattr("shoal.utils.hub_requests._hooks._announced_at", -float("inf"))
 
 
 @contextmanager

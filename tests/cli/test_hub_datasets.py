@@ -17,7 +17,6 @@ from cli.test_joining import machines, started, until, until_each
 from shoal import job as jobs
 from shoal.data.hub_datasets import copies, names, source
 from shoal.errors import Notice
-from shoal.utils import hub as hub_client
 from shoal.utils.installation import install_command
 from task_jobs import QUESTIONS, save_model, write_images, write_records
 
@@ -182,15 +181,6 @@ def test_a_token_opens_a_private_and_gated_dataset(hub, guess, monkeypatch):
     hub.add("zoo/private", {"train.jsonl": lines(QUESTIONS)}, is_private=True, is_gated=True)
     monkeypatch.setenv("HF_TOKEN", hub_repositories.READ_TOKEN)
     assert records_in(guess("llama", "zoo/private")["data.files"]) == QUESTIONS
-
-
-def test_a_stalled_download_ends_and_leaves_no_copy(shoal, hub, guess, monkeypatch):
-    guess("llama", "zoo/fish:test")
-    monkeypatch.setattr(hub_client, "STALL_S", 0.5)
-    monkeypatch.setattr(datasets.config, "HF_UPDATE_DOWNLOAD_COUNTS", False)  # also for the abandoned thread
-    hub.silent_on = "train.jsonl"
-    assert "the download has failed (TimeoutError" in refusal(shoal, "zoo/fish")
-    assert not [*names.folder_of("zoo/fish").rglob("train*")]
 
 
 def test_local_paths_win_and_misspelt_ones_ask_no_hub(shoal, hub, guess):

@@ -15,7 +15,7 @@ from shoal.errors import Notice
 from shoal.runtime.export.loading_code import LoadingCode
 from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.roster.totals import Totals, WorkerRecord
-from shoal.utils import hub as hub_client
+from shoal.utils import hub_requests
 from task_jobs import QUESTIONS, save_model, write_job, write_records
 
 pytestmark = pytest.mark.system
@@ -149,7 +149,7 @@ def test_the_token_and_the_name_are_checked_before_the_export(shoal, hub, monkey
 
 
 def test_a_silent_hub_and_offline_mode_are_reported(shoal, hub, monkeypatch):
-    monkeypatch.setattr(hub_client, "ANSWER_S", 0.2)
+    monkeypatch.setattr(hub_requests, "ANSWER_S", 0.2)
     hub.silent_on = "GET"
     ran = shoal("export", RUN, "--push", NAME)
     assert ran.status == 2 and "check the connection" in ran.err

@@ -6,6 +6,7 @@ import json
 import random
 import shutil
 import threading
+import time
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 
 import huggingface_hub
@@ -14,6 +15,7 @@ import pytest
 from pyarrow import parquet
 
 import hub_repositories
+import hubs
 from hub_repositories import parquet_files
 from shoal.data import shards, sources
 from shoal.data.hub_datasets import listings, remote_files, remote_records
@@ -23,7 +25,6 @@ from shoal.data.shards import readers, surveying
 from shoal.data.shards.parts import Part, Reading
 from shoal.errors import Notice, UserError
 from shoal.utils import cancellation
-from shoal.utils import hub as hub_client
 
 pytestmark = pytest.mark.system
 
@@ -41,8 +42,6 @@ def json_lines(documents):
 def hub(tmp_path, monkeypatch):
     monkeypatch.setattr(surveying, "LEAST_SHARD_BYTES", 1024)
     monkeypatch.setattr(surveying, "SMALL_BYTES", 10_000)
-    monkeypatch.setattr(remote_files, "FIRST_RETRY_S", 0.01)
-    monkeypatch.setattr(remote_files, "_connection", remote_files._Connection())
     remote_records._footer.cache_clear()
     with hub_repositories.serving(tmp_path / "cache", monkeypatch) as server:
         yield server
@@ -170,11 +169,12 @@ def test_only_some_files_of_a_huge_dataset_are_used(hub, monkeypatch):
 
 def test_read_survives_failures_a_rate_limit_and_broken_answers(hub, file, monkeypatch, capsys):
     waits = []
-    monkeypatch.setattr(cancellation, "sleep", waits.append)
+    hubs.hurry(monkeypatch, patience_s=330)
+    monkeypatch.setattr(time, "sleep", waits.append)
     hub.failures += [(503, {}), (429, {"RateLimit": '"resolvers";r=0;t=55'}), (429, {"Retry-After": "70"})]
     hub.range_limit = 100_000
     assert file.read(10, 10**9) == hub.repositories["zoo/web"].files[file.path][10:]
-    assert {55, 70} <= {*map(round, waits)} and "for the Hub's rate limit" in capsys.readouterr().err
+    assert {56, 71} <= {*waits} and "for the Hub's rate limit" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -187,19 +187,20 @@ def test_read_survives_failures_a_rate_limit_and_broken_answers(hub, file, monke
     ],
 )
 def test_lasting_failure_ends_with_one_line(hub, file, monkeypatch, status, headers, kind, message):
-    monkeypatch.setattr(hub_client, "ANSWER_S", 0.1)
-    hub.failures += [(status, headers)] * 100
+    hubs.hurry(monkeypatch, patience_s=0.05)
+    hub.failures += [(status, headers)] * 1000
     with pytest.raises(UserError, match=message) as raised:
         remote_records.first_rows(file)
     assert type(raised.value) is kind
 
 
-def test_wait_for_a_rate_limit_ends_when_the_read_is_cancelled(hub, file):
-    hub.failures.append((429, {"Retry-After": "10"}))
+def test_wait_for_a_rate_limit_ends_when_the_read_is_cancelled(hub, file, monkeypatch):
+    monkeypatch.setattr(time, "sleep", hub.ended.wait)
+    hub.failures.append((429, {"Retry-After": "60"}))
     cancelled = threading.Event()
     with ThreadPoolExecutor(1, initializer=cancellation.watch, initargs=(cancelled,)) as pool:
         reading = pool.submit(file.read, 0, 10)
-        threading.Timer(0.2, cancelled.set).start()
+        threading.Timer(0.1, cancelled.set).start()
         assert isinstance(reading.exception(timeout=5), CancelledError)
 
 
@@ -217,8 +218,7 @@ def test_row_groups_share_a_request_unless_other_columns_lie_between(hub, fields
 def test_silent_hub_and_damaged_file_end_with_one_line(hub, file, monkeypatch):
     with pytest.raises(UserError, match=r"#1\.parquet cannot be read"):
         remote_records.first_rows(file)
-    monkeypatch.setattr(hub_client, "ANSWER_S", 0.1)
-    monkeypatch.setattr(hub_client, "STALL_S", 0.3)
+    hubs.hurry(monkeypatch, timeout_s=0.1, patience_s=0.05)
     hub.silent_on = "GET"
     with pytest.raises(Unreachable, match="cannot be reached"):
         file.read(0, 10)

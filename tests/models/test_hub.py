@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import logging
+import os
+import re
 import shutil
-import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import nullcontext
 from pathlib import Path
 from queue import Queue
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
+from filelock import FileLock
 
-from hubs import FIRST, SECOND, Server, serving
+from hubs import FIRST, SECOND, Server, hurry, serving
 from shoal.core import loading
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import Notice, UserError
@@ -160,19 +165,12 @@ def test_a_repository_whose_tokenizer_has_only_a_word_list(server: Server, tmp_p
         ("unknown", None, "no such folder here, and no such repository"),
         ("model", "v9", r"model\.revision: owner/model has no such revision"),
         ("forbidden", None, r"refuses access \(Enable gated repositories for your token\).*permissions"),
-        ("silent", None, "cannot be reached"),
-        ("stalls", None, r"cannot be reached \(TimeoutError: no answer"),
     ],
 )
-def test_each_failure_has_its_own_line(
-    server: Server, monkeypatch: pytest.MonkeyPatch, name: str, revision: str | None, said: str
-) -> None:
-    if name in ("silent", "stalls"):
-        monkeypatch.setattr(hub, "ANSWER_S" if name == "silent" else "STALL_S", 0.5)
-    began = time.monotonic()
+def test_each_failure_has_its_own_line(server: Server, name: str, revision: str | None, said: str) -> None:
     with pytest.raises(UserError, match=said) as caught:
         hub.snapshot(f"owner/{name}", revision, "weights", key="model.pretrained")
-    assert "\n" not in str(caught.value) and time.monotonic() - began < 15
+    assert "\n" not in str(caught.value)
 
 
 def test_the_cache_serves_without_the_hub(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -192,46 +190,50 @@ def test_the_cache_serves_without_the_hub(server: Server, monkeypatch: pytest.Mo
 @pytest.mark.system
 @pytest.mark.parametrize("is_followed", [True, False])
 def test_a_download_is_shown_by_shoal_alone(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], is_followed: bool
+    server: Server, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], is_followed: bool
 ) -> None:
     """In the progress of the command, or on a line of its own."""
-    monkeypatch.setattr(hub, "REPORT_S", 0.02)
     monkeypatch.setattr("shoal.utils.waiting.QUIET_S", 0.02)
     shown = Queue[str]()
     if not is_followed:
         monkeypatch.setattr("shoal.utils.waiting.echo", lambda line, err: shown.put(line))
-    transfer = hub.Transfer("downloading")
 
-    def download() -> None:
+    def download_as_xet(*arguments: Any, tqdm_class: type, **options: Any) -> str:
         logging.getLogger("huggingface_hub.utils").warning("You are sending unauthenticated requests")
-        with transfer.bar()(total=9e6, disable=False) as bar, transfer.bar()(total=9e6, disable=False) as second:
-            bar.update(4e6)
-            second.update(4e6)  # as Xet does
-            while not shown.get(timeout=60).startswith("downloading, 4 MB of 9 MB"):
+        rates = {"total_bytes_completion_rate": 1, "total_transfer_bytes_completion_rate": 1}
+        report = SimpleNamespace(
+            total_bytes=9e6, total_bytes_completed=4e6, total_transfer_bytes_completed=5e6, **rates
+        )
+        with XetDownloadProgressReporter(reconstruction_desc="", total=9e6, log_level=0, tqdm_class=tqdm_class) as xet:
+            xet.update_progress(report)
+            while not re.match(r"downloading owner/model: tokenizer.*json, 4 MB of 9 MB", shown.get(timeout=60)):
                 pass
+        return download(*arguments, tqdm_class=tqdm_class, **options)
 
+    from huggingface_hub.utils._xet_progress_reporting import XetDownloadProgressReporter
+
+    download = library.hf_hub_download
+    monkeypatch.setattr(library, "hf_hub_download", download_as_xet)
     monkeypatch.setattr(logging.getLogger("huggingface_hub"), "handlers", [logging.StreamHandler()])
     with progress.shown_by(shown.put) if is_followed else nullcontext():
-        transfer.run(download, 60.0)
+        hub.snapshot("owner/model", None, "tokenizer", key="key")
     assert capsys.readouterr().err == ""
 
 
 @pytest.mark.system
-def test_waiting_for_another_process_counts_as_progress_while_it_writes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(hub, "REPORT_S", 0.05)
-
-    def wait_for_the_lock(writes: bool) -> str:
-        for _ in range(30):
-            if writes:
-                (tmp_path / "shard.incomplete").write_bytes(b"more")
-            time.sleep(0.05)
-        return "done"
-
-    assert hub.Transfer("downloading", tmp_path).run(lambda: wait_for_the_lock(True), 0.75) == "done"
-    with pytest.raises(TimeoutError):
-        hub.Transfer("downloading", tmp_path).run(lambda: wait_for_the_lock(False), 0.2)
+def test_another_process_is_waited_for_unless_it_is_suspended(server: Server, tmp_path: Path) -> None:
+    etag = hashlib.sha256((server.commits[FIRST] / "tokenizer.json").read_bytes()).hexdigest()
+    lock = tmp_path / "cache/.locks/models--owner--model" / f"{etag}.lock"
+    partial = tmp_path / "cache/models--owner--model/blobs" / f"{etag}.12345678.incomplete"
+    partial.parent.mkdir(parents=True)
+    partial.touch()
+    with ThreadPoolExecutor(1) as pool:
+        with FileLock(lock):
+            waiting = pool.submit(hub.snapshot, "owner/model", None, "tokenizer", key="key")
+            assert not wait([waiting], 0.5).done
+            os.utime(partial, (0, 0))
+            assert "another process has begun to download it" in str(waiting.exception(30))
+        assert hub.snapshot("owner/model", None, "tokenizer", key="key").name == FIRST
 
 
 def test_building_gpt_neo_asks_for_no_kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -244,39 +246,11 @@ def test_building_gpt_neo_asks_for_no_kernel(tmp_path: Path, monkeypatch: pytest
 
 
 @pytest.mark.system
-def test_an_interrupt_deletes_only_its_own_partial_download(
-    server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    blobs = hub.snapshot("owner/stalls", None, "config", key="key").parents[1] / "blobs"
-    foreign = blobs / "other.12345678.incomplete"
-    foreign.touch()
-
-    def interrupt(transfer: Any) -> None:
-        if "-of-" in transfer._label and len([*blobs.glob("*.incomplete")]) == 2:
-            raise KeyboardInterrupt
-
-    monkeypatch.setattr(hub, "REPORT_S", 0.02)
-    monkeypatch.setattr(hub.Transfer, "_note_other_downloads", interrupt)
-    with pytest.raises(KeyboardInterrupt):
-        hub.snapshot("owner/stalls", None, "weights", key="key")
-    assert [*blobs.glob("*.incomplete")] == [foreign]
-
-
-@pytest.mark.system
 @pytest.mark.parametrize("limited", ["about", "config.json"])
 def test_a_rate_limit_is_waited_out(
     server: Server, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], limited: str
 ) -> None:
-    for name in ("ANSWER_S", "STALL_S", "RETRY_S"):
-        monkeypatch.setattr(hub, name, 1.0)
+    hurry(monkeypatch)
     server.refusals[limited] = 3
     assert (hub.snapshot("owner/model", None, "config", key="key") / "config.json").is_file()
     assert capsys.readouterr().err.count("rate limit; for a higher one run `hf auth login`") == 1
-
-
-def test_a_lasting_rate_limit_is_named(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hub, "REPORT_S", 0.01)
-    monkeypatch.setattr(hub, "RATE_LIMIT_S", 0.02)
-    server.refusals["about"] = 100
-    with pytest.raises(UserError, match=r"limits this machine's requests.*HF_TOKEN"):
-        hub.snapshot("owner/model", None, "config", key="key")

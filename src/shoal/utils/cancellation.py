@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import threading
 import time
-from concurrent.futures import CancelledError
-from contextvars import ContextVar
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import CancelledError, Future, wait
+from contextvars import ContextVar, copy_context
 
 _POLL_S = 0.1
 _cancelled = ContextVar[threading.Event | None]("cancelled", default=None)
@@ -30,3 +31,34 @@ def sleep(duration_s: float) -> None:
     while (left_s := deadline - time.monotonic()) > 0:
         time.sleep(min(left_s, _POLL_S))
         check()
+
+
+def checked[T](items: Iterable[T]) -> Iterator[T]:
+    """`items`, with a `check` before each."""
+    for item in items:
+        check()
+        yield item
+
+
+def detached[T](work: Callable[[], T]) -> T:
+    """The result of `work`, which may block where nothing can interrupt it, and so runs in a daemon thread.
+
+    Ctrl-C and `check` end the wait at once. The work then ends at its own next `check`.
+    """
+    result = Future[T]()
+    abandoned = threading.Event()
+
+    def run() -> None:
+        watch(abandoned)
+        try:
+            result.set_result(work())
+        except BaseException as error:
+            result.set_exception(error)
+
+    threading.Thread(target=copy_context().run, args=(run,), daemon=True, name="detached").start()
+    try:
+        while not wait([result], _POLL_S).done:
+            check()
+    finally:
+        abandoned.set()
+    return result.result()

@@ -6,27 +6,20 @@ Only data files are downloaded: the configuration, the tokenizer, the licence wi
 from __future__ import annotations
 
 import json
-import logging
-import os
 import re
-import sys
-import threading
 import time
 import warnings
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from concurrent.futures import CancelledError, Future, wait
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from http import HTTPStatus
-from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal
 
 from shoal.errors import Notice, UserError
-from shoal.utils import pieces
-from shoal.utils.installation import install_command
-from shoal.utils.text import printable
+from shoal.utils import hub_requests, pieces
+from shoal.utils.hub_requests import TOKEN_HINT, denial, is_caused_by, library, refusal_status, retried, summary
 from shoal.utils.transfer_rate import RateMeter
 from shoal.utils.waiting import visible
 
@@ -56,18 +49,9 @@ WEIGHT_FILES = ("model.safetensors", "pytorch_model.bin")
 """What ``save_pretrained`` calls the weights, in order of preference. Shards are listed in ``NAME.index.json``."""
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = ("adapter_model.safetensors", "adapter_model.bin")
-ANSWER_S = 20.0
-"""Deadline for the Hub to describe a repository."""
-STALL_S = 120.0
-"""Deadline for a download to make any progress."""
-RATE_LIMIT_S = 330.0
-"""The longest wait for the end of a rate limit, which the Hub counts in windows of five minutes."""
-RETRY_S = 15.0
-LONGEST_TIMEOUT_S = 86_400
-"""Mirrors advise an ``HF_HUB_ETAG_TIMEOUT`` of decades, but the HTTP client fails with more than 24 days."""
-TOKEN_HINT = "run `hf auth login` or set HF_TOKEN"
-REPORT_S = 0.25
-"""Between two looks at the progress of a request."""
+SUSPENDED_S = 300.0
+"""Another process that downloads from the same repository is waited for until it has written nothing for so long."""
+_LOCK_POLL_S = 0.2
 _NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.json)")
 _COMMIT = re.compile(r"[0-9a-f]{40}")
 
@@ -133,7 +117,7 @@ def snapshot(name: str, revision: str | None, want: Want, *, key: str) -> Path:
     if cached is None or not (suffices or _COMMIT.fullmatch(asked.revision or "")):
         try:
             cached = asked.download(want, patient=cached is None)
-        except (OSError, ValueError, library().errors.HTTPError) as error:
+        except (OSError, ValueError, RuntimeError, library().errors.HTTPError) as error:
             if cached is None:
                 raise asked.explain(error) from error
             if not library().constants.HF_HUB_OFFLINE:
@@ -166,7 +150,7 @@ class Unavailable(Exception):
     """The Hub does not provide a file; the message says why."""
 
 
-def cached_file(name: str, commit: str, file: str) -> Path | None:
+def cached_file(name: str, commit: str | None, file: str) -> Path | None:
     """Where the Hugging Face cache has this file of a repository. Does not use the network."""
     try:
         found = library().try_to_load_from_cache(name, file, revision=commit)
@@ -176,12 +160,15 @@ def cached_file(name: str, commit: str, file: str) -> Path | None:
 
 
 def read_range(
-    name: str, commit: str, file: str, start: int, stop: int, chunk: int, *, repo_type: str = "model"
+    name: str, commit: str, file: str, start: int, stop: int, chunk: int, *, repo_type: str = "model", retries: int = 0
 ) -> Iterator[bytes]:
     """Bytes `start` to `stop` of a repository's file, `chunk` at a time.
 
+    Args:
+        retries: how often the library repeats a request while the Hub is busy.
+
     Raises:
-        Unavailable: the Hub refuses, is silent for `ANSWER_S`, or offline mode is on.
+        Unavailable: the Hub refuses, is silent for `hub_requests.ANSWER_S`, or offline mode is on.
     """
     try:
         hub = library()
@@ -192,7 +179,9 @@ def read_range(
     try:
         headers = {**hub.utils.build_hf_headers(), "Range": f"bytes={start}-{stop - 1}", "Accept-Encoding": "identity"}
         url = hub.hf_hub_url(name, file, revision=commit, repo_type=repo_type)
-        with hub.get_session().stream("GET", url, headers=headers, timeout=ANSWER_S) as response:
+        with hub.utils.http_stream_backoff(
+            "GET", url, headers=headers, timeout=hub_requests.ANSWER_S, max_retries=retries, retry_on_exceptions=()
+        ) as response:
             hub.utils.hf_raise_for_status(response)
             if response.status_code != HTTPStatus.PARTIAL_CONTENT and start:
                 raise ConnectionError("it ignores byte ranges")
@@ -219,10 +208,11 @@ class _Repository:
         return Path(found).parent if want != "weights" or has_weights(Path(found).parent) else None
 
     def download(self, want: Want, *, patient: bool) -> Path:
-        """If `patient`, wait for the end of a rate limit."""
+        """If `patient`, wait for the end of an outage or a rate limit."""
         hub = library()
-        ask = partial(hub.model_info, self.name, revision=self.revision, timeout=ANSWER_S)
-        info = Transfer(f"asking the Hub for {self.name}").run(ask, ANSWER_S, retries=patient)
+        ask = partial(hub.model_info, self.name, revision=self.revision, timeout=hub_requests.ANSWER_S)
+        with visible(f"asking the Hub for {self.name}"):
+            info = retried(ask, is_patient=patient)
         there = {file.rfilename for file in info.siblings or ()}
         if (marker := next((file for file in _markers(want) if file in there), None)) is None:
             raise self._lacks("tokenizer" if want == "tokenizer" else _markers(want)[0], there)
@@ -232,7 +222,7 @@ class _Repository:
         self._get([name for name in names if name in there and name != marker], info.sha)
         if want in ("config", "weights"):
             with suppress(OSError, hub.errors.HTTPError):  # only exports use them, and a mirror may lack them
-                self._get([name for name in (*LICENCE_FILES, CARD) if name in there], info.sha)
+                self._get([name for name in (*LICENCE_FILES, CARD) if name in there], info.sha, patient=False)
         folder = self._get([marker], self.revision).parent  # last, since it marks completion; this records the branch
         if want == "weights":
             forms = [form for name in WEIGHT_FILES for form in (name, f"{name}.index.json") if form in there]
@@ -242,16 +232,31 @@ class _Repository:
             self._get(_shards(first) if first.suffix == ".json" else (), folder.name)
         return folder
 
-    def _get(self, files: Sequence[str], revision: str | None) -> Path:
+    def _get(self, files: Sequence[str], revision: str | None, *, patient: bool = True) -> Path:
         """Download `files`; returns the last."""
         path = ""
-        blobs = Path(library().constants.HF_HUB_CACHE, f"models--{self.name.replace('/', '--')}", "blobs")
         for number, file in enumerate(files, start=1):
             position = f" ({number} of {len(files)})" if len(files) > 1 else ""
-            transfer = Transfer(f"downloading {self.name}: {file}{position}", blobs)
-            get = partial(library().hf_hub_download, self.name, file, revision=revision, tqdm_class=transfer.bar())
-            path = transfer.run(get, STALL_S)
+            label = f"downloading {self.name}: {file}{position}"
+            with visible(label) as show:
+                if cached_file(self.name, revision, file) is None:
+                    self._wait_for_other_processes()
+                bar = _progress_bar(label, show)
+                get = partial(library().hf_hub_download, self.name, file, revision=revision, tqdm_class=bar)
+                path = retried(get, is_patient=patient)
         return Path(path)
+
+    def _wait_for_other_processes(self) -> None:
+        """The library would wait for ever for the lock of a download that Ctrl-Z has suspended."""
+        cache = Path(library().constants.HF_HUB_CACHE)
+        folder = f"models--{self.name.replace('/', '--')}"
+        for file in cache.glob(f"{folder}/blobs/*.incomplete"):
+            lock = cache / ".locks" / folder / f"{file.name.partition('.')[0]}.lock"
+            with suppress(FileNotFoundError):  # the download has ended
+                while _is_held(lock):
+                    if time.time() - file.stat().st_mtime > SUSPENDED_S:
+                        problem = "another process has begun to download it, and makes no progress"
+                        raise UserError(problem, key=self.key, value=self.name, hint="continue or end that process")
 
     def _lacks(self, what: str, there: Collection[str]) -> UserError:
         kind, hint = UserError, "name one in the format of transformers"
@@ -287,240 +292,34 @@ class _Repository:
         return UserError(problem, key=self.key, value=self.name, hint=hint)
 
 
-class _RateLimited(TimeoutError):
-    """A rate limit has outlasted `RATE_LIMIT_S`."""
+def _is_held(lock: Path) -> bool:
+    with suppress(TimeoutError), library().utils.WeakFileLock(lock, timeout=_LOCK_POLL_S):
+        return False
+    return True
 
 
-class Transfer:
-    """A request that is abandoned when it makes no progress, whatever the library's own timeouts are.
+def _progress_bar(label: str, show: Callable[[str], None]) -> type:
+    """The library's progress bar, which calls `show` instead of drawing."""
+    meter = RateMeter()
 
-    Args:
-        blobs: the folder of the download. The library waits silently while another process downloads the same file.
-        is_silent: the caller shows the progress.
-    """
+    class Bar(library().utils.tqdm):
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            super().__init__(*args, **{**kwargs, "disable": True})
+            self.update(0)
 
-    def __init__(self, label: str, blobs: Path | None = None, *, is_silent: bool = False) -> None:
-        self._is_silent = is_silent
-        self._response: Any = None
-        self._received = 0
-        self._label = label
-        self._blobs = blobs
-        self._done = 0.0
-        self._total = 0.0
-        self._meter = RateMeter()
-        self._active = time.monotonic()
-        self._counted: object = None  # Xet has a second bar for the same bytes
-        self._written = 0
-        self._limited_since: float | None = None
-        self._has_reported_limit = False
-        self._abandoned = threading.Event()
+        def update(self, n: float = 1) -> None:
+            self.n += n
+            if self.total:
+                show(f"{label}, {meter.update(int(self.n), int(self.total), time.monotonic())}")
 
-    def bar(self) -> type:
-        """The library's progress bar, which reports to this instead of drawing."""
-        transfer = self
+        def update_transfer(self, *_: Any, **__: Any) -> None:
+            """Xet also reports the bytes on the wire, and would otherwise make a second bar for them."""
 
-        class Bar(library().utils.tqdm):
-            def __init__(self, *args: Any, **kwargs: Any) -> None:
-                if transfer._counted is None:
-                    transfer._counted = self
-                    transfer._done = kwargs.get("initial") or 0
-                    transfer._total = kwargs.get("total") or 0
-                super().__init__(*args, **{**kwargs, "disable": True})
+        set_transfer_postfix_str = update_transfer
 
-            def update(self, n: float = 1) -> Any:
-                if transfer._abandoned.is_set():
-                    raise CancelledError  # the library then deletes its partial file
-                transfer._active = time.monotonic()
-                if transfer._counted is self:
-                    transfer._done += n
-                return super().update(n)
-
-        return Bar
-
-    def watched[T](self, items: Iterable[T]) -> Iterator[T]:
-        """`items`, each of which counts as progress. They end with an error once the request is abandoned."""
-        for item in items:
-            if self._abandoned.is_set():
-                raise CancelledError
-            self._active = time.monotonic()
-            yield item
-
-    def _note_received_bytes(self) -> None:
-        """Those of the latest response, for a download without a bar."""
-        if self._response is not None and (received := self._response.num_bytes_downloaded) != self._received:
-            self._received = received
-            self._active = time.monotonic()
-
-    def _note_other_downloads(self) -> None:
-        with suppress(OSError):
-            files = () if self._blobs is None else self._blobs.glob("*.incomplete")
-            if (written := sum(file.stat().st_mtime_ns for file in files)) != self._written:
-                self._written = written
-                self._active = time.monotonic()
-
-    def run[T](self, request: Callable[[], T], deadline_s: float, *, retries: bool = False) -> T:
-        """Run `request` in a thread. Raises `TimeoutError` after `deadline_s` without progress.
-
-        Args:
-            retries: repeat it during a rate limit. The library does that only for files.
-        """
-        result = Future[T]()
-
-        def work() -> None:
-            while not result.done():
-                try:
-                    result.set_result(request())
-                except BaseException as error:
-                    is_limited = refusal_status(error) == HTTPStatus.TOO_MANY_REQUESTS
-                    if not (retries and is_limited) or self._abandoned.wait(RETRY_S):
-                        result.set_exception(error)
-
-        hooks = library().get_session().event_hooks["response"]
-        hooks.append(self._note_response)
-        try:
-            with _without_log(), nullcontext() if self._is_silent else visible(self._label) as show:
-                threading.Thread(target=work, daemon=True, name="hub").start()
-                while not wait([result], min(REPORT_S, deadline_s)).done:
-                    self._check_progress(deadline_s)
-                    if show is not None and self._total:
-                        status = self._meter.update(int(self._done), int(self._total), time.monotonic())
-                        show(f"{self._label}, {status}")
-        except BaseException:
-            self._abandoned.set()
-            self._delete_partial_files()
-            wait([result], 0.5)  # Windows cannot delete a file while the library has it open
-            raise
-        finally:
-            hooks.remove(self._note_response)
-        return result.result()
-
-    def _note_response(self, response: Any) -> None:
-        if response.is_success:
-            self._response = response
-        if response.status_code == HTTPStatus.TOO_MANY_REQUESTS:
-            self._limited_since = self._limited_since or time.monotonic()
-        elif self._limited_since is not None:
-            self._active = time.monotonic()
-            self._limited_since = None
-
-    def _check_progress(self, deadline_s: float) -> None:
-        if (since := self._limited_since) is not None:
-            if time.monotonic() - since >= RATE_LIMIT_S:
-                raise _RateLimited
-            if not self._has_reported_limit:
-                self._has_reported_limit = True
-                announce_rate_limit()
-            return
-        self._note_other_downloads()
-        self._note_received_bytes()
-        if time.monotonic() - self._active >= deadline_s:
-            raise TimeoutError(f"no answer for {deadline_s:g} s")
-
-    def _delete_partial_files(self) -> None:
-        """Those of this process that have a unique name, which the library never resumes."""
-        import psutil
-
-        with suppress(OSError, psutil.Error):
-            for file in (Path(each.path) for each in psutil.Process().open_files()):
-                if self._blobs and file.match("*.*.incomplete") and file.parent.samefile(self._blobs):
-                    file.unlink()
-
-
-def announce_rate_limit() -> None:
-    """Say why nothing happens. It is not a `Notice`, which is hidden while a job is chosen."""
-    sys.stderr.write(f"waiting up to five minutes for the Hub's rate limit; for a higher one {TOKEN_HINT}\n")
-
-
-@contextmanager
-def _without_log() -> Iterator[None]:
-    """Without the library's notes on retries and tokens, unless the user has asked for them. Failures are explained."""
-    logger = logging.getLogger("huggingface_hub")
-    before = logger.level
-    if "HF_HUB_VERBOSITY" not in os.environ:
-        logger.setLevel(max(before, logging.ERROR))
-    try:
-        yield
-    finally:
-        logger.setLevel(before)
-
-
-@contextmanager
-def without_bars() -> Iterator[None]:
-    """For requests that take no progress bar of Shoal's, such as uploads."""
-    hub = library()
-    if hub.utils.are_progress_bars_disabled() or hub.constants.HF_HUB_DISABLE_PROGRESS_BARS is not None:
-        yield
-        return
-    hub.utils.disable_progress_bars()
-    try:
-        yield
-    finally:
-        hub.utils.enable_progress_bars()
+    return Bar
 
 
 def _markers(want: Want) -> Sequence[str]:
     """The first of these files that a repository has is downloaded last."""
     return {"tokenizer": VOCABULARIES, "adapter": [ADAPTER_CONFIG]}.get(want, ["config.json"])
-
-
-def _causes(error: BaseException | None) -> list[BaseException]:
-    return [] if error is None else [error, *_causes(error.__cause__)]
-
-
-def is_caused_by(error: BaseException, *kinds: type[BaseException]) -> bool:
-    return any(isinstance(cause, kinds) for cause in _causes(error))
-
-
-def summary(error: BaseException) -> str:
-    """The kind of `error` and the beginning of its message."""
-    return printable(f"{type(error).__name__}: {error}".partition("\n")[0][:160])
-
-
-def denial(error: BaseException) -> tuple[str, str] | None:
-    """The problem and a hint, if the Hub has refused because of a rate limit or the token's permissions."""
-    if isinstance(error, _RateLimited) or refusal_status(error) == HTTPStatus.TOO_MANY_REQUESTS:
-        hint = f"try again in a few minutes; for a higher limit {TOKEN_HINT}"
-        return "the Hugging Face Hub limits this machine's requests", hint
-    if refusal_status(error) != HTTPStatus.FORBIDDEN:
-        return None
-    messages = filter(None, (getattr(cause, "server_message", None) for cause in _causes(error)))
-    message = " ".join(next(messages, "403 Forbidden").split())[:300]
-    hint = f"check the name, and your token's permissions at {library().constants.ENDPOINT}/settings/tokens"
-    return f"the Hugging Face Hub refuses access ({printable(message)})", hint
-
-
-def refusal_status(error: BaseException) -> int | None:
-    """The HTTP status with which the Hub refused; None if it failed or did not answer."""
-    codes = (getattr(getattr(cause, "response", None), "status_code", None) for cause in _causes(error))
-    return next((code for code in codes if code in (401, 403, 404, 429)), None)
-
-
-def is_transient(error: Unavailable, *, was_reached: bool) -> bool:
-    """Whether the same request may succeed a little later.
-
-    Args:
-        was_reached: the Hub has answered before. Otherwise a failed connection means that this machine has no access.
-    """
-    if error.__cause__ is None:
-        return False
-    for cause in _causes(error):
-        if (status := getattr(getattr(cause, "response", None), "status_code", None)) is not None:
-            return status == HTTPStatus.TOO_MANY_REQUESTS or status >= HTTPStatus.INTERNAL_SERVER_ERROR
-    http_client = import_module(library().errors.HTTPError.__module__)
-    return was_reached or is_caused_by(error, TimeoutError, http_client.TimeoutException)
-
-
-@cache
-def library() -> Any:
-    """`huggingface_hub`. Raises a `UserError` if it is not installed."""
-    try:
-        import huggingface_hub
-        import huggingface_hub.constants
-        import huggingface_hub.errors
-        import huggingface_hub.utils
-    except ImportError as error:
-        raise UserError("names on the Hub need huggingface_hub", hint=install_command("hf")) from error
-    constants = huggingface_hub.constants
-    constants.HF_HUB_DISABLE_SYMLINKS_WARNING = True  # a paragraph on every Windows; copies work too
-    constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, LONGEST_TIMEOUT_S)
-    return huggingface_hub

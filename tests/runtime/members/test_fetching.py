@@ -41,7 +41,7 @@ from shoal.runtime.preparation.slots import here
 from shoal.runtime.worker import RunFolder
 from shoal.simulation.jobs import rehearse
 from shoal.transport.peering.lobby import Lobby
-from shoal.utils import hub, pieces, placeholders
+from shoal.utils import hub_requests, pieces, placeholders
 from shoal.utils.pieces import Artifact
 
 pytestmark = pytest.mark.system
@@ -286,7 +286,7 @@ def test_members_supply_the_model_if_the_hub_fails(pool: Pool, fault: str) -> No
         host = await pool.host()
         joiner = await pool.join("joiner", host.catalogue)
         pool.offline(False)
-        pool.patch.setattr(hub, "ANSWER_S", 600.0)  # the download must not wait for this
+        pool.patch.setattr(hub_requests, "ANSWER_S", 600.0)  # the download must not wait for this
         pool.hub.refusals["model.safetensors"] = 100 if fault == "refuses" else 0
         pool.hub.range_limit = pieces.PIECE_BYTES + 1000
         pool.hub.stalls = True
@@ -314,7 +314,7 @@ def test_the_hub_as_the_only_source_is_asked_again(pool: Pool, fault: str) -> No
         pool.kill(host)
         pool.offline(False)
         pool.patch.setattr(hub_mirror, "RETRY_S", 0.01)
-        pool.patch.setattr(hub, "ANSWER_S", 0.3)
+        pool.patch.setattr(hub_requests, "ANSWER_S", 0.3)
         pool.hub.refusals["model.safetensors"] = 2 if fault == "refuses" else 0
         pool.hub.range_limit = 1000 if fault == "stalls" else None
         pool.hub.stalls = True

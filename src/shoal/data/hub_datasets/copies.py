@@ -24,7 +24,7 @@ from shoal.data.hub_datasets.names import DatasetName, PinnedDataset, file_name,
 from shoal.data.hub_datasets.source import Columns, DatasetSource, Unreachable
 from shoal.data.splits import SPLIT_NAMES
 from shoal.errors import Notice, UserError
-from shoal.utils import hub
+from shoal.utils import hub_requests
 from shoal.utils.files import write_whole
 from shoal.utils.text import printable
 
@@ -108,7 +108,7 @@ class Fetcher:
 
     def _present_commit(self) -> str:
         try:
-            commit = self._source.commit(self._name.revision)
+            commit = self._source.commit(self._name.revision, is_patient=not self._branch.exists())
         except Unreachable as error:
             self._unreachable = error
             with suppress(OSError, ValueError):
@@ -172,7 +172,7 @@ class Fetcher:
             with self._storing():
                 self._branch.parent.mkdir(exist_ok=True)
                 write_whole(self._branch, self._commit)
-        elif self._unreachable is not None and not hub.library().constants.HF_HUB_OFFLINE:
+        elif self._unreachable is not None and not hub_requests.library().constants.HF_HUB_OFFLINE:
             text = f"cannot check the Hub for changes to {self._name.repository}: using the cached copy"
             warnings.warn(text, Notice, stacklevel=4)
 
@@ -181,7 +181,7 @@ class Fetcher:
         try:
             yield
         except OSError as error:
-            problem = f"it cannot be stored ({hub.summary(error)})"
+            problem = f"it cannot be stored ({hub_requests.summary(error)})"
             hint = "free some space for Shoal's cache, or make it writable"
             raise UserError(problem, key=self._key, value=self._name.text, hint=hint) from error
 

@@ -8,9 +8,11 @@ from __future__ import annotations
 import logging
 import posixpath
 import tempfile
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, TypedDict
@@ -18,11 +20,14 @@ from typing import Any, TypedDict
 from shoal.data import conversion, tables
 from shoal.data.hub_datasets.names import DatasetName, PinnedDataset
 from shoal.errors import UserError
-from shoal.utils import hub, progress
+from shoal.utils import cancellation, hub_requests, progress
+from shoal.utils.hub_requests import TOKEN_HINT, is_caused_by, summary
 from shoal.utils.installation import install_command
 
 ANSWER_S = 10.0
 """Deadline for the Hub's first answer. It is short, because the name may be a misspelt path."""
+_SETTINGS = {"HF_UPDATE_DOWNLOAD_COUNTS": False, "STREAMING_OPEN_MAX_RETRIES": 4, "STREAMING_READ_MAX_RETRIES": 4}
+"""Of `datasets`. It would report the dataset's name to another host, and repeat the Hub library's backoff 20 times."""
 _FIRST_WITHOUT_SCRIPTS = 4
 """The release of `datasets` from which on it cannot run a dataset's code."""
 
@@ -46,9 +51,13 @@ class DatasetSource:
         self._key = key
         self._streams = dict[str, Any]()
 
-    def commit(self, revision: str | None) -> str:
-        """The commit of `revision`, after checking that the user may read the dataset and that it needs no code."""
-        library = hub.library()
+    def commit(self, revision: str | None, *, is_patient: bool = True) -> str:
+        """The commit of `revision`, after checking that the user may read the dataset and that it needs no code.
+
+        Args:
+            is_patient: wait for the end of an outage or a rate limit.
+        """
+        library = hub_requests.library()
         repository = self._name.repository
 
         def ask() -> Any:
@@ -59,7 +68,7 @@ class DatasetSource:
             return info
 
         try:
-            info = hub.Transfer(f"asking the Hub for {repository}", is_silent=True).run(ask, ANSWER_S)
+            info = hub_requests.retried(ask, is_patient=is_patient)
         except (OSError, ValueError, library.errors.HTTPError) as error:
             raise self.refusal(error) from error
         if f"{self._name.short}.py" in {file.rfilename for file in info.siblings or ()}:
@@ -70,7 +79,7 @@ class DatasetSource:
     def configurations(self, commit: str) -> tuple[list[str], str | None]:
         """Their names, and the default one if there is one."""
 
-        def ask(datasets: Any, options: dict[str, str], _: hub.Transfer) -> tuple[list[str], str | None]:
+        def ask(datasets: Any, options: dict[str, str]) -> tuple[list[str], str | None]:
             names = datasets.get_dataset_config_names(self._name.repository, **options)
             if len(names) == 1:
                 return names, names[0]
@@ -81,7 +90,7 @@ class DatasetSource:
     def splits(self, commit: str, configuration: str) -> dict[str, Columns]:
         """The splits of `configuration`."""
 
-        def ask(datasets: Any, options: dict[str, str], _: hub.Transfer) -> dict[str, Columns]:
+        def ask(datasets: Any, options: dict[str, str]) -> dict[str, Columns]:
             streams = self._open(datasets, configuration, options)
             return {str(split): _columns(stream) for split, stream in streams.items()}
 
@@ -91,7 +100,7 @@ class DatasetSource:
         """The path and size of each file of the split, in order. None of them if the files alone do not give its
         records, because the dataset's card filters them or names files elsewhere."""
 
-        def ask(datasets: Any, options: dict[str, str], transfer: hub.Transfer) -> list[tuple[str, int]]:
+        def ask(datasets: Any, options: dict[str, str]) -> list[tuple[str, int]]:
             config = datasets.load_dataset_builder(dataset.repository, dataset.configuration, **options).config
             urls = config.data_files[dataset.split]
             prefix = f"hf://datasets/{dataset.repository}@{dataset.commit}/"
@@ -101,13 +110,13 @@ class DatasetSource:
             paths = [url.removeprefix(prefix) for url in urls]
             folder = posixpath.commonpath([posixpath.dirname(path) for path in paths])
             entries = (
-                hub.library()
+                hub_requests.library()
                 .HfApi()
                 .list_repo_tree(
                     dataset.repository, folder, recursive=True, revision=dataset.commit, repo_type="dataset"
                 )
             )
-            sizes = {entry.path: getattr(entry, "size", 0) for entry in transfer.watched(entries)}
+            sizes = {entry.path: getattr(entry, "size", 0) for entry in entries}
             return [(path, sizes[path]) for path in paths if sizes[path]]
 
         return self._run(ask, dataset.commit)
@@ -115,9 +124,9 @@ class DatasetSource:
     def copy(self, dataset: PinnedDataset, folder: Path) -> conversion.Converted:
         """Write the records into the empty `folder`, with the names of their classes instead of the numbers."""
 
-        def download(datasets: Any, options: dict[str, str], transfer: hub.Transfer) -> conversion.Converted:
-            stream = self._open(datasets, dataset.configuration, options)[dataset.split]
-            records = transfer.watched(tables.rows_of(stream))
+        def download(datasets: Any, options: dict[str, str]) -> conversion.Converted:
+            stream = hub_requests.retried(lambda: self._open(datasets, dataset.configuration, options))[dataset.split]
+            records = cancellation.checked(tables.rows_of(stream))
             if dataset.rows is not None:
                 records = islice(records, dataset.rows.start, dataset.rows.stop)
             return conversion.convert(
@@ -130,7 +139,7 @@ class DatasetSource:
                 read=_read_image,
             )
 
-        return self._run(download, dataset.commit)
+        return self._run(download, dataset.commit, is_repeatable=False)
 
     def _open(self, datasets: Any, configuration: str, options: dict[str, str]) -> Any:
         """Streams download only the records that are read, and leave no second copy of them."""
@@ -139,15 +148,14 @@ class DatasetSource:
             self._streams[configuration] = streams
         return self._streams[configuration]
 
-    def _run[T](self, request: Callable[[Any, dict[str, str], hub.Transfer], T], commit: str) -> T:
+    def _run[T](self, request: Callable[[Any, dict[str, str]], T], commit: str, *, is_repeatable: bool = True) -> T:
         datasets = self._library()
-        transfer = hub.Transfer(f"reading {self._name.repository}", is_silent=True)
         # After a failure the library would take any revision that it finds in its cache, so it gets an empty one.
-        with _quiet(datasets), tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as empty:
-            options = {"revision": commit, "cache_dir": empty}
-            context = copy_context()  # the thread shows its progress where this one would
+        with _quiet(datasets), _abortable_reads(), tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as empty:
+            ask = partial(request, datasets, {"revision": commit, "cache_dir": empty})
             try:
-                return transfer.run(lambda: context.run(request, datasets, options, transfer), hub.STALL_S)
+                # Arrow's readers do not notice Ctrl-C while they wait for a file.
+                return cancellation.detached(partial(hub_requests.retried, ask, is_patient=is_repeatable))
             except UserError:
                 raise
             except Exception as error:  # each file format's reader raises its own
@@ -168,36 +176,36 @@ class DatasetSource:
 
     def refusal(self, error: BaseException) -> UserError:
         """The explanation of a request that has failed with `error`."""
-        library = hub.library()
+        library = hub_requests.library()
         repository = self._name.repository
         no_path = "no such file or folder here, and " if self._name.may_be_a_path else ""
-        if hub.is_caused_by(error, library.errors.RevisionNotFoundError):
+        if is_caused_by(error, library.errors.RevisionNotFoundError):
             return self._error(f"{repository} has no such revision", "write a branch, tag or commit, or leave it out")
-        if hub.is_caused_by(error, library.errors.GatedRepoError):
-            hint = f"request access at {library.constants.ENDPOINT}/datasets/{repository}, then {hub.TOKEN_HINT}"
+        if is_caused_by(error, library.errors.GatedRepoError):
+            hint = f"request access at {library.constants.ENDPOINT}/datasets/{repository}, then {TOKEN_HINT}"
             return self._error("this dataset is gated", hint)
-        if (denial := hub.denial(error)) is not None:
+        if (denial := hub_requests.denial(error)) is not None:
             return self._error(*denial)
-        if hub.refusal_status(error) is not None or isinstance(error, library.errors.HFValidationError):
-            hint = f"check the spelling; for a private one {hub.TOKEN_HINT}"
+        if hub_requests.refusal_status(error) is not None or isinstance(error, library.errors.HFValidationError):
+            hint = f"check the spelling; for a private one {TOKEN_HINT}"
             return self._error(f"{no_path}no such dataset on the Hugging Face Hub", hint)
         spelling = "check the path, or " if no_path else ""
         if library.constants.HF_HUB_OFFLINE:
             problem = f"{no_path}the dataset is not in the cache while offline mode is on"
             return self._error(problem, f"{spelling}unset HF_HUB_OFFLINE to download it", Unreachable)
-        problem = f"{no_path}the Hugging Face Hub cannot be reached ({hub.summary(error)})"
+        problem = f"{no_path}the Hugging Face Hub cannot be reached ({summary(error)})"
         return self._error(problem, f"{spelling}check the connection and try again", Unreachable)
 
     def _failure(self, error: BaseException) -> UserError:
-        library = hub.library()
-        if hub.denial(error) is not None or hub.is_caused_by(error, library.errors.GatedRepoError):
+        library = hub_requests.library()
+        if hub_requests.denial(error) is not None or is_caused_by(error, library.errors.GatedRepoError):
             return self.refusal(error)
-        if hub.is_caused_by(error, ConnectionError, TimeoutError, library.errors.HTTPError):
-            return self._error(f"the download has failed ({hub.summary(error)})", "check the connection and try again")
+        if is_caused_by(error, ConnectionError, TimeoutError, library.errors.HTTPError):
+            return self._error(f"the download has failed ({summary(error)})", "check the connection and try again")
         if isinstance(error, OSError) and error.errno is not None and not isinstance(error, FileNotFoundError):
-            return self._error(f"it cannot be stored ({hub.summary(error)})", "free some space for Shoal's cache")
+            return self._error(f"it cannot be stored ({summary(error)})", "free some space for Shoal's cache")
         hint = "download its files, and name those"
-        return self._error(f"the datasets library cannot read it ({hub.summary(error)})", hint)
+        return self._error(f"the datasets library cannot read it ({summary(error)})", hint)
 
 
 def _columns(stream: Any) -> Columns:
@@ -212,16 +220,41 @@ def _read_image(path: str) -> bytes:
 
 
 @contextmanager
+def _abortable_reads() -> Iterator[None]:
+    """An error in this context ends the reads of Arrow's threads, which would otherwise block the process's exit."""
+    file_class = hub_requests.library().HfFileSystemFile
+    read = file_class.read
+    aborted = threading.Event()
+    reading = threading.Lock()
+
+    def read_until_aborted(file: Any, length: int = -1) -> bytes:
+        cancellation.watch(aborted)
+        with reading:
+            cancellation.check()
+            return cancellation.detached(partial(read, file, length))
+
+    file_class.read = lambda file, length=-1: copy_context().run(read_until_aborted, file, length)
+    try:
+        yield
+    except BaseException:
+        aborted.set()
+        with reading:  # the present read has ended
+            raise
+    finally:
+        file_class.read = read
+
+
+@contextmanager
 def _quiet(datasets: Any) -> Iterator[None]:
-    """Without the libraries' logs and bars, and without the request that reports the dataset's name to another host."""
+    """Without the log and the bars of `datasets`, and with `_SETTINGS`."""
     with ExitStack() as stack:
-        for logger in map(logging.getLogger, ("datasets", "huggingface_hub")):
-            stack.callback(logger.setLevel, logger.level)
-            logger.setLevel(logging.CRITICAL)
+        logger = logging.getLogger("datasets")
+        stack.callback(logger.setLevel, logger.level)
+        logger.setLevel(logging.CRITICAL)
         if datasets.is_progress_bar_enabled() and datasets.config.HF_DATASETS_DISABLE_PROGRESS_BARS is None:
             stack.callback(datasets.enable_progress_bars)
             datasets.disable_progress_bars()
-        is_counted = datasets.config.HF_UPDATE_DOWNLOAD_COUNTS
-        stack.callback(setattr, datasets.config, "HF_UPDATE_DOWNLOAD_COUNTS", is_counted)
-        datasets.config.HF_UPDATE_DOWNLOAD_COUNTS = False
+        for name, value in _SETTINGS.items():
+            stack.callback(setattr, datasets.config, name, getattr(datasets.config, name))
+            setattr(datasets.config, name, value)
         yield

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
@@ -13,13 +14,11 @@ from typing import Any
 
 from shoal.errors import Notice, UserError
 from shoal.runtime.export import export_files
-from shoal.utils import hub, progress
+from shoal.utils import hub, hub_requests, progress
 from shoal.utils.local_paths import settings_without_paths
 from shoal.utils.text import size
 
 KEY = "--push"
-SLOWEST_BYTES_PER_S = 25e3
-"""An upload is abandoned once it has taken longer than it would at this rate, since it reports no progress."""
 _WRITE_HINT = "run `hf auth login` or set HF_TOKEN, with a token that may write"
 _NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
 _WEIGHTS = re.compile(r"(model|pytorch_model|adapter_model)(-\d+-of-\d+)?\.(safetensors|bin|gguf)(\.index\.json)?")
@@ -45,7 +44,7 @@ def open_repository(name: str, *, public: bool, force: bool) -> Repository:
     Raises:
         UserError: a push would fail, or would publish or replace something that the user has not asked for.
     """
-    library = hub.library()
+    library = hub_requests.library()
     _check_name(name)
     if library.constants.HF_HUB_OFFLINE:
         raise UserError("offline mode is on", key=KEY, hint="unset HF_HUB_OFFLINE")
@@ -72,7 +71,7 @@ def open_repository(name: str, *, public: bool, force: bool) -> Repository:
 
 
 def _check_name(name: str) -> None:
-    library = hub.library()
+    library = hub_requests.library()
     try:
         library.utils.validate_repo_id(name)
     except library.errors.HFValidationError:
@@ -87,8 +86,8 @@ def _check_name(name: str) -> None:
 def _existing(api: Any, name: str) -> Any:
     """The description of the repository; None if there is none that the token may read."""
     try:
-        return api.model_info(name, timeout=hub.ANSWER_S)
-    except hub.library().errors.RepositoryNotFoundError:
+        return api.model_info(name, timeout=hub_requests.ANSWER_S)
+    except hub_requests.library().errors.RepositoryNotFoundError:
         return None
 
 
@@ -106,7 +105,7 @@ def push(repository: Repository, folder: Path, files: Collection[str], *, card: 
     Raises:
         UserError: the upload has failed. `folder` is unchanged.
     """
-    library = hub.library()
+    library = hub_requests.library()
     contents = {name: _content(folder / name) for name in files} | {export_files.CARD: card.encode()}
     replaceable = export_files.names_of(layout="huggingface", gguf=True)
     stale = [name for name in repository.files if name in replaceable or _WEIGHTS.fullmatch(name)]
@@ -119,8 +118,8 @@ def push(repository: Repository, folder: Path, files: Collection[str], *, card: 
 
     nbytes = sum((folder / name).stat().st_size for name in files)
     try:
-        with progress.activity(f"uploading {size(nbytes)} to {repository.name}"), hub.without_bars():
-            _request(repository.name, commit, deadline_s=hub.STALL_S + nbytes / SLOWEST_BYTES_PER_S)
+        with progress.activity(f"uploading {size(nbytes)} to {repository.name}"), _without_bars():
+            _request(repository.name, commit)
     except UserError as error:
         hint = f"the export is in {folder}; {error.hint}, with --force"
         raise UserError(error.problem, key=KEY, value=repository.name, hint=hint) from error
@@ -132,19 +131,33 @@ def _content(file: Path) -> Path | bytes:
     return cleaned or file
 
 
-def _request[T](name: str, request: Callable[[], T], *, deadline_s: float | None = None) -> T:
-    transfer = hub.Transfer(f"asking the Hub for {name}", is_silent=True)
+@contextmanager
+def _without_bars() -> Iterator[None]:
+    """An upload takes no progress bar of Shoal's."""
+    library = hub_requests.library()
+    if library.utils.are_progress_bars_disabled() or library.constants.HF_HUB_DISABLE_PROGRESS_BARS is not None:
+        yield
+        return
+    library.utils.disable_progress_bars()
     try:
-        return transfer.run(request, deadline_s or hub.ANSWER_S)
-    except (OSError, ValueError, RuntimeError, hub.library().errors.HTTPError) as error:
-        status = hub.refusal_status(error)
+        yield
+    finally:
+        library.utils.enable_progress_bars()
+
+
+def _request[T](name: str, request: Callable[[], T]) -> T:
+    try:
+        with hub_requests.supervised():
+            return request()
+    except (OSError, ValueError, RuntimeError, hub_requests.library().errors.HTTPError) as error:
+        status = hub_requests.refusal_status(error)
         if status == HTTPStatus.UNAUTHORIZED:
             problem = "the Hugging Face Hub does not accept your token"
             hint = f"{_WRITE_HINT}, and try again"
-        elif (denial := hub.denial(error)) is not None:
+        elif (denial := hub_requests.denial(error)) is not None:
             problem = denial[0]
             hint = f"{_WRITE_HINT}, and try again" if status == HTTPStatus.FORBIDDEN else "try again in a few minutes"
         else:
-            problem = f"the request to the Hugging Face Hub has failed ({hub.summary(error)})"
+            problem = f"the request to the Hugging Face Hub has failed ({hub_requests.summary(error)})"
             hint = "check the connection and try again"
         raise UserError(problem, key=KEY, value=name, hint=hint) from error

@@ -10,7 +10,7 @@ from itertools import count
 
 from shoal.models.partial import Copy
 from shoal.transport.peering.piece_requests import Put
-from shoal.utils import hub
+from shoal.utils import hub, hub_requests
 
 RETRY_S = 10.0
 LONGEST_RETRY_S = 300.0
@@ -48,7 +48,7 @@ class HubMirror:
             except hub.Unavailable as error:
                 if self.received_bytes == received_before:
                     self.problem = str(error)
-                    self.is_expected = hub.is_transient(error, was_reached=self._is_reachable)
+                    self.is_expected = hub_requests.is_transient(error, was_reached=self._is_reachable)
                     await asyncio.sleep(self._pause_s)
                     self._pause_s = min(2 * self._pause_s, LONGEST_RETRY_S)
 
