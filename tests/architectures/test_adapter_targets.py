@@ -48,3 +48,11 @@ def test_a_run_says_that_the_experts_have_no_adapters(shoal: Shoal, tmp_path: Pa
     new = simulate(shoal, file)
     assert not any("experts" in name for name in new.trained)
     assert "the routed experts; model.adapt.experts = true would add" in new.messages
+
+
+def test_a_frozen_module_has_an_adapter_only_if_its_whole_path_is_a_target(shoal: Shoal, tmp_path: Path) -> None:
+    save_miniature("llama", tmp_path / "model", num_hidden_layers=1)
+    targets = ["q_proj", "up_proj", "model.layers.0.mlp.down_proj"]
+    file = write_job(tmp_path, **LORA, model__freeze=["model.layers.0.mlp.*"], model__adapt__targets=targets)
+    trained = simulate(shoal, file).trained
+    assert {name.partition(".lora_")[0].rpartition(".")[2] for name in trained} == {"q_proj", "down_proj"}

@@ -187,7 +187,9 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
     else:
         settings = adapt.model_dump(include={"rank", "alpha", "dropout", "targets", "routers", "experts"})
         frozen = freezing.frozen_modules(model, patterns)
-        settings["spared"] = [*towers, *frozen]
+        named = [f"{target}." for target in adapt.targets or ()]
+        spared = [path for path in frozen if not any(target.startswith(f"{path}.") for target in named)]
+        settings["spared"] = [*towers, *spared]
         settings |= {"tokens": _new_tokens(job, corpus, model), "initial": adapt.initial and job.base / adapt.initial}
         whole = [path for path in load_task(job).before_adapting(model) if path not in frozen]
         inner = model

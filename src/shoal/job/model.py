@@ -174,7 +174,8 @@ class Model(Table):
     freeze: list[str] | None = Field(
         default=None,
         examples=[["model.embed_tokens.*", "model.layers.0.*"]],
-        description="Parameters that keep their values; * is a wildcard. With LoRA, their modules get no adapter.",
+        description="Parameters that keep their values; * is a wildcard. With LoRA, their modules get no adapter,"
+        " unless model.adapt.targets has the whole path of one.",
     )
     add_tokens: list[Annotated[str, Field(min_length=1)]] | None = Field(
         default=None,
