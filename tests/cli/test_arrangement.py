@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from resumed_jobs import repeated_finetuning, store
 from shoal import job as jobs
 from shoal import memory
 from shoal.analysis.predict import worth
@@ -146,11 +147,10 @@ def test_given_settings_limit_the_decision(machine):
 @pytest.mark.parametrize("hosted", [False, True])
 def test_a_resumed_run_keeps_its_decision(machine, hosted):
     job = jobs.load(job_writing.write_job(choose(f"{FROZEN}=nf4", "plan.name=op-fence")))
-    folder = Path("runs/fish-open/1" if hosted else "runs/fish/1")
-    folder.mkdir(parents=True)
-    (folder / "job.toml").write_text(jobs.dump(job))
+    store(job, hosted=hosted)
     machine(1000)
-    assert decided(shares_data=hosted, resumed_in=Path("runs"))[:2] == ("nf4", "op-fence")
+    resumed = repeated_finetuning("model", "fish.jsonl", *SMALL, hosted=hosted).job
+    assert (resumed.model.adapt.frozen, resumed.plan.name) == ("nf4", "op-fence")
 
 
 def test_a_resumed_run_keeps_the_card_that_it_chose(machine):

@@ -10,14 +10,18 @@ import pytest
 
 import hub_repositories
 from hub_repositories import parquet_files
+from resumed_jobs import repeated_finetuning, store
 from shoal import job as jobs
 from shoal.core import loading
 from shoal.data.shards import survey
 from shoal.data.shards.readers import pieces_of
 from shoal.errors import Notice, UserError
+from shoal.launcher.internal.requests import repeated
+from shoal.launcher.spec import LaunchSpec, PretrainSource
 from shoal.runtime.preparation import corpus_choices, finetuning
 from shoal.runtime.preparation.choices.corpus import choose_corpus, has_ready_tokens
 from shoal.runtime.preparation.choices.draft import Draft
+from shoal.runtime.preparation.pretraining.choice import typed_draft
 from shoal.utils import toml
 from shoal.utils.files import Source
 from task_jobs import FILMS, QUESTIONS, save_model, write_images, write_records
@@ -52,9 +56,9 @@ def hub(tmp_path, monkeypatch):
         yield server
 
 
-def for_pretraining(*data, stored=()):
+def for_pretraining(*data):
     draft = Draft(Source.parse(toml.dumps({"data": {"files": [*data]}}), file=""))
-    choose_corpus(draft, stored)
+    choose_corpus(draft)
     return draft.job()
 
 
@@ -120,9 +124,8 @@ def test_project_is_read_without_its_environment():
 def test_a_resumed_finetuning_keeps_its_source():
     write({"code/a.py": PROSE * 100})
     stored = finetuning.chosen_job(finetuning.choose("llama", ["code"], ["data.source=files"], trains=False))
-    write({"runs/code/1/job.toml": jobs.dump(stored)})
-    resumed = finetuning.chosen_job(finetuning.choose("llama", ["code"], resumed_in=Path("runs"), trains=False))
-    assert resumed.data == stored.data
+    store(stored)
+    assert repeated_finetuning("llama", "code").job.data == stored.data
 
 
 @pytest.mark.parametrize(
@@ -235,7 +238,9 @@ def test_pretraining_pins_a_dataset_and_a_resumed_run_needs_no_hub(hub, monkeypa
     hub.repositories["zoo/web"].commit(parquet_files([[4, 5]], files=1, rows_per_group=5, column="input_ids"))
     assert has_ready_tokens(for_pretraining("zoo/web"))
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
-    assert for_pretraining("zoo/web:30", stored=[job]).data == job.data
+    store(job.with_values({"name": "web"}))
+    spec = LaunchSpec(source=PretrainSource(data=("zoo/web:30",)), resume=True)
+    assert repeated(spec, typed_draft(["zoo/web:30"], []), {}).job.data == job.data
 
 
 def test_dataset_that_cannot_be_read_in_parts_is_copied(hub):

@@ -12,6 +12,7 @@ import pytest
 import shoal as package
 from cli.test_joining import machines, started, until
 from miniatures import miniature
+from resumed_jobs import repeated_finetuning, store
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal import models
@@ -130,11 +131,9 @@ def test_a_run_that_was_begun_with_windows_resumes_with_them(shoal, home):
 def test_a_hosted_run_that_was_begun_with_a_window_for_each_of_four_members_keeps_its_batch(home):
     given = ("data.sequence=128",)
     file = job_writing.write_job(finetuning.choose("model", ["fish.jsonl"], [*given, "data.pack=true", "batch.size=4"]))
-    folder = home / "runs/fish-open/1"
-    folder.mkdir(parents=True)
-    (folder / "job.toml").write_text(jobs.dump(jobs.load(file)))
-    resumed = chosen(*given, shares_data=True, resumed_in=home / "runs")
-    assert (resumed.get("data.pack"), resumed["batch.size"]) == (None, 4)
+    store(jobs.load(file), hosted=True)
+    resumed = repeated_finetuning("model", "fish.jsonl", *given, hosted=True).job
+    assert (resumed.data.pack, resumed.batch.size) == (True, 4)
 
 
 @pytest.mark.parametrize(
@@ -147,24 +146,17 @@ def test_only_narrow_language_models_take_more_than_the_usual_rate(home, task, r
 
 
 def test_a_run_that_was_begun_at_another_rate_resumes_with_it(home):
-    file = job_writing.write_job(finetuning.choose("model", ["fish.jsonl"], ["optimizer.lr=8e-4"]))
-    folder = home / "runs/fish/1"
-    folder.mkdir(parents=True)
-    (folder / "job.toml").write_text(jobs.dump(jobs.load(file)))
-    assert chosen(resumed_in=home / "runs")["optimizer.lr"] == 8e-4 != chosen()["optimizer.lr"]
+    store(jobs.load(job_writing.write_job(finetuning.choose("model", ["fish.jsonl"], ["optimizer.lr=8e-4"]))))
+    assert repeated_finetuning("model", "fish.jsonl").job.optimizer.lr == 8e-4 != chosen()["optimizer.lr"]
 
 
-def test_the_choices_say_what_has_adapters_and_a_resumed_run_keeps_its_own(home):
+def test_the_choices_say_what_has_adapters(home):
     miniature("mixtral", num_hidden_layers=1).save_pretrained(home / "model")
     settings = {each.key: each for each in finetuning.choose("model", ["fish.jsonl"], trains=False)}
     assert (
         "adapters on 4 layers (q_proj, k_proj, v_proj, o_proj); no adapters on" in settings["model.adapt.name"].reason
     )
     assert settings["model.adapt.experts"].value is False
-    stored = jobs.dump(jobs.load(job_writing.write_job(list(settings.values()))))
-    (home / "runs/fish/1").mkdir(parents=True)
-    (home / "runs/fish/1/job.toml").write_text(stored.replace("experts = false\n", ""))
-    assert chosen(resumed_in=home / "runs")["model.adapt.experts"] == "legacy"
 
 
 def test_given_values_are_kept_and_the_others_adapt(home):

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from resumed_jobs import repeated_finetuning, store
 from shoal import job as jobs
 from shoal.core import loading
 from shoal.data.tasks.images import decode_image
@@ -334,7 +335,6 @@ def test_model_for_another_purpose_trains_only_as_a_text_classifier(shoal, guess
 def test_resumed_run_keeps_its_reading_of_the_data(home):
     data = saved("a.jsonl", [{"text": each["question"], "response": each["answer"]} for each in QUESTIONS])
     stored = jobs.load(job_writing.write_job(finetuning.choose("llama", [data])))
-    (home / "runs/a/1").mkdir(parents=True)
-    (home / "runs/a/1/job.toml").write_text(jobs.dump(stored.with_values({"data.fields": None})))
+    store(stored.with_values({"data.fields": None}))
     assert stored.data.fields == ["text", "response"]
-    assert finetuning.chosen_job(finetuning.choose("llama", [data], resumed_in=home / "runs")).data.fields is None
+    assert repeated_finetuning("llama", data).job.data.fields is None

@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 
+from resumed_jobs import repeated_finetuning, store
 from shoal import job as jobs
 from shoal.core import loading
 from shoal.errors import Notice
@@ -118,11 +119,9 @@ def test_a_terminal_asks_before_training(shoal, home, little_memory, monkeypatch
 
 @pytest.mark.parametrize("has_moved", [False, True])
 def test_a_stored_run_keeps_its_length(home, has_moved):
-    settings = finetuning.choose("model", [FILE], ["data.sequence=2048"], trains=False)
-    stored = jobs.dump(jobs.load(job_writing.write_job(settings)))
-    (home / "runs/long/1").mkdir(parents=True)
-    (home / "runs/long/1/job.toml").write_text(stored.replace(FILE, f"old/{FILE}") if has_moved else stored)
-    assert chosen_job(resumed_in=home / "runs").data.sequence == 2048
+    stored = jobs.load(job_writing.write_job(finetuning.choose("model", [FILE], ["data.sequence=2048"], trains=False)))
+    store(stored.with_values({"folder": str(home / "old")}) if has_moved else stored)
+    assert repeated_finetuning("model", FILE).job.data.sequence == 2048
 
 
 def test_a_nested_configuration_has_the_context_of_its_defaults(home):

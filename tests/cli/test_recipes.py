@@ -15,7 +15,6 @@ from shoal import cluster as clusters
 from shoal.core.plan import Plan
 from shoal.errors import Notice
 from shoal.job import Job, load, recipes
-from shoal.job.stored import resumed
 from shoal.launcher.job_settings import all_overrides
 from shoal.planners import planning
 from shoal.planners.sync import optimizer_notes
@@ -171,16 +170,6 @@ def test_a_recipe_names_each_written_key_that_it_replaces(tmp_path: Path) -> Non
 def test_a_recipe_says_nothing_of_keys_that_are_kept_or_set_again(tmp_path: Path) -> None:
     assert under("power-sgd", 'name = "sgd", lr = 0.3', tmp_path).optimizer.lr == 0.3
     assert under("diloco", "lr = 2e-5, eps = 1e-6", tmp_path, "optimizer.eps=1e-6", "optimizer.lr=1").optimizer.lr == 1
-
-
-@pytest.mark.parametrize("name", ["promise-to-practice", "one-bit-adam"])
-def test_a_run_that_began_with_the_recipes_rate_resumes_with_it(tmp_path: Path, name: str) -> None:
-    job = under(name, "lr = 2e-5, clip = 0.5", tmp_path)
-    released = load(tmp_path / "job.toml", recipes.load(name).overrides)
-    assert resumed(job, job).optimizer == job.optimizer != released.optimizer
-    with pytest.warns(Notice, match=r"the job's optimizer\.(lr|clip) is not used"):
-        assert resumed(job, released).optimizer == released.optimizer
-    assert resumed(under(name, "lr = 2e-5", tmp_path, "optimizer.lr=3e-5"), released).optimizer.lr == 3e-5
 
 
 def test_the_recipes_with_their_own_model_are_known() -> None:

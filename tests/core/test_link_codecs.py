@@ -8,14 +8,14 @@ import pytest
 import torch
 
 import miniature
+from resumed_jobs import resumed
 from shoal import cluster as clusters
 from shoal import compress
 from shoal.analysis.report.planning import plan_lines
 from shoal.core import link_codecs
 from shoal.core.plan import Plan
 from shoal.errors import UserError
-from shoal.job import dump, load, recipes
-from shoal.job.stored import load_stored, resumed
+from shoal.job import load, recipes
 from shoal.planners import planning
 from shoal.runtime.preparation.defaults import open_defaults
 
@@ -79,10 +79,7 @@ def test_a_pool_s_codec_keeps_the_small_gradients_of_some_tokens(job: Path) -> N
 def test_pools_are_compact_unless_they_began_without(job: Path) -> None:
     pool = open_defaults(load(job))
     assert pool.compress.is_compact and not open_defaults(load(job, ["compress.name=rotated"])).compress.is_compact
-    older = job.with_name("older.toml")
-    older.write_text(dump(pool).replace("compact = true", ""))
-    assert not open_defaults(resumed(load(job), load_stored(older), open=True)).compress.compact
-    assert not open_defaults(load_stored(older)).compress.compact
+    assert not open_defaults(resumed(load(job), pool.with_values({"compress.compact": False}))).compress.compact
 
 
 def test_a_gigabit_link_is_exact_whatever_it_carries(job: Path) -> None:
@@ -119,12 +116,11 @@ def test_the_default_is_for_pretrained_pipelines_without_a_named_codec(job: Path
     ("stored", "recipe"),
     [('compress={name="none"}', None), ('compress={name="top-k", policy="adaptive", values="int8"}', "fusionllm")],
 )
-def test_a_resumed_run_keeps_its_codec(job: Path, tmp_path: Path, stored: str, recipe: str | None) -> None:
+def test_a_resumed_run_keeps_its_codec(job: Path, stored: str, recipe: str | None) -> None:
     before = load(job, [stored])
-    (tmp_path / "job.toml").write_text(dump(before))
     now = load(job, recipes.load(recipe).overrides if recipe else ())
     assert now.compress.name != before.compress.name
-    assert resumed(now, load_stored(tmp_path / "job.toml")).compress.chosen == before.compress.chosen
+    assert resumed(now, before).compress.chosen == before.compress.chosen
 
 
 @pytest.mark.parametrize(

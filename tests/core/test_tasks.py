@@ -11,7 +11,7 @@ import pytest
 from shoal import job as jobs
 from shoal.core.tasks import described_task, task_of, with_task
 from shoal.job import Job
-from shoal.job.stored import load_stored, resumed
+from shoal.job.stored import load_stored
 from shoal.utils import registry
 
 LLAMA = {"model_type": "llama", "architectures": ["LlamaForCausalLM"]}
@@ -63,7 +63,7 @@ def test_auto_chooses_by_the_saved_class_and_the_fields(
 def test_a_run_from_before_there_were_tasks_resumes_as_it_was(tmp_path: Path, loss: str, task: str) -> None:
     written = jobs.dump(job_of(tmp_path, BERT, "text label", loss=LOSSES + loss))
     (tmp_path / "job.toml").write_text(written.replace('task = "auto"\n', ""))
-    assert task_of(resumed(jobs.load(tmp_path / "job.toml"), load_stored(tmp_path / "job.toml"))) == task
+    assert task_of(load_stored(tmp_path / "job.toml")) == task
 
 
 @pytest.mark.parametrize("name", registry.names("tasks"))

@@ -3,16 +3,14 @@
 import random
 import warnings
 from contextlib import contextmanager
-from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
 import pytest
 
 from gpu import typical
-from shoal import cluster as clusters
+from resumed_jobs import mark_as_saved, repeated_finetuning
 from shoal.cluster.cards import CARDS, Card
-from shoal.cluster.local import GPU_FLOPS
 from shoal.core import resolution
 from shoal.core.plan import Plan
 from shoal.errors import Notice, UserError
@@ -65,12 +63,17 @@ def notices():
 def finetune(machine, *overrides, model="8B", hosted=False, workers=None, runs=Path("runs"), resume=False):
     """The run that `shoal finetune` prepares."""
     with typical.on(machine):
-        options = {"shares_data": hosted, "workers": workers, "resumed_in": runs if resume else None}
-        file = job_writing.write_job(finetuning.choose(model, ["records.jsonl"], overrides, **options))
+        if resume:
+            job = repeated_finetuning(model, "records.jsonl", *overrides, hosted=hosted, runs=runs)
+        else:
+            settings = finetuning.choose(model, ["records.jsonl"], overrides, shares_data=hosted, workers=workers)
+            job = job_writing.write_job(settings)
         names = [f"host-{index}" for index in range(workers or len(machine.gpus))] if hosted else []
         world = "open" if hosted else "processes"
-        run = prepare(file, world=world, names=names, workers=workers, runs=runs, resume=resume, weights=False)
-    file.unlink()
+        run = prepare(job, world=world, names=names, workers=workers, runs=runs, weights=False)
+    if not resume:
+        job.unlink()
+        mark_as_saved(run.folder)
     return run
 
 
@@ -191,18 +194,6 @@ def test_a_resumed_run_keeps_its_cards_and_their_settings(tmp_path, hosted):
     assert resumed.plan.shares == first.plan.shares
     for peer, settings in first.plan.own.items():
         assert resumed.plan.own[peer] == settings
-
-
-@pytest.mark.slow
-def test_a_run_of_an_earlier_version_resumes_on_all_of_its_cards(tmp_path):
-    machine = machine_with("RTX 4080", "T4")
-    first = finetune(machine, "plan.name=op-fence", runs=tmp_path)
-    unrated = [replace(device, flops=GPU_FLOPS) for device in first.cluster.devices]
-    first.folder.cluster.write_text(clusters.dump(replace(first.cluster, devices=tuple(unrated))))
-    resumed = finetune(machine, runs=tmp_path, resume=True)
-    assert (resumed.job.plan.name, resumed.job.model.adapt.frozen) == ("op-fence", "published")
-    assert len(resumed.plan.peers) == 2
-    assert {device.flops for device in resumed.cluster.devices} == {GPU_FLOPS}
 
 
 @pytest.mark.slow

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from planners.sites import STATE_BYTES, cluster_text, site, write_job
+from resumed_jobs import resumed
 from shoal import cluster as clusters
 from shoal.core.network.measured import LinkTable
-from shoal.job import Job, dump, load
-from shoal.job.stored import load_stored, resumed
+from shoal.job import Job, load
 from shoal.mixing.job_prices import steps_of
 from shoal.planners import planning
 from shoal.planners._links import LinkCosts
@@ -50,8 +50,7 @@ def test_a_resumed_run_keeps_the_codec_and_the_schedule_of_its_pipelines(tmp_pat
     job, found = compared(tmp_path, SMALL_PAIRS, *RESIDENT)
     assert [route.devices for route in found.chosen.plan.routes] == [("s0-0", "s0-1"), ("s1-0", "s1-1")]
     assert found.job.compress.name == "rotated"
-    (tmp_path / "stored.toml").write_text(dump(found.job.with_values({"plan.schedule": "eager-1f1b"})))
-    again = resumed(job, load_stored(tmp_path / "stored.toml"))
+    again = resumed(job, found.job.with_values({"plan.schedule": "eager-1f1b"}))
     assert all(
         getattr(again, name).model_dump() == getattr(found.job, name).model_dump() for name in ("mixing", "compress")
     )

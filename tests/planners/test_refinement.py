@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from planners.sites import cluster_text, site, write_job
+from resumed_jobs import resumed
 from runtime.worker.exact import check_exact
 from runtime.worker.pipelines import BASE
 from shoal import cluster as clusters
@@ -15,8 +16,7 @@ from shoal.analysis.predict import settle
 from shoal.analysis.predict.planners import fitted
 from shoal.analysis.predict.policy import joint_comparison
 from shoal.cluster import Cluster
-from shoal.job import Job, dump, load
-from shoal.job.stored import load_stored, resumed
+from shoal.job import Job, load
 from shoal.mixing.job_prices import steps_of
 from shoal.planners import planning
 from soak import some
@@ -69,8 +69,7 @@ def test_unequal_replicas_are_refined_and_a_resumed_run_finds_them_again(tmp_pat
     found = joint_comparison(job, cluster, lambda *_: None)
     plan = found.chosen.plan
     assert found.job.mixing.name == "caramel" and [route.share for route in plan.routes] == [6, 2]
-    (tmp_path / "stored.toml").write_text(dump(found.job))
-    again = resumed(job, load_stored(tmp_path / "stored.toml"))
+    again = resumed(job, found.job)
     assert fitted(again, cluster).plan == plan
     assert planning.fit(again, cluster).plan.routes == plan.routes
     assert len(fitted(again, clusters.parse(cluster_text(site(0, count=1)))).plan.peers) == 1

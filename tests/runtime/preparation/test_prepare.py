@@ -8,8 +8,8 @@ from shoal.core.state import checkpoint
 from shoal.errors import UserError
 from shoal.runtime.preparation import devices, slots
 from shoal.runtime.preparation.prepare import prepare, read
-from shoal.runtime.preparation.resuming import interrupted_step
 from shoal.runtime.preparation.slots import DEFAULT_WORKERS, on_this_machine
+from shoal.runtime.preparation.stored_runs import interrupted_step
 from shoal.runtime.worker import RunFolder
 from shoal.utils import cgroups
 from shoal.utils.devices import GpuInfo

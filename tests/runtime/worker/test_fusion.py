@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from analysis.predict import made
 from analysis.predict.test_policy import pair
 from released.stored import command
+from resumed_jobs import resumed
 from runtime.worker.exact import check_exact
 from runtime.worker.pipelines import BASE
 from shoal import cluster as clusters
@@ -28,8 +29,7 @@ from shoal.core import loading
 from shoal.core.fusion import Fusion, can_compile, regions_of
 from shoal.core.plan import Plan
 from shoal.errors import Notice, UserError
-from shoal.job import Job, dump, load, recipes
-from shoal.job.stored import load_stored, resumed
+from shoal.job import Job, load, recipes
 from shoal.models.gpt import GPT, Block
 from shoal.planners import planning
 from shoal.planners._fusion import fused
@@ -133,14 +133,13 @@ def test_regions_are_the_outermost_matches_and_must_exist() -> None:
         regions_of(model, ["block.*"])
 
 
-def test_a_resumed_run_keeps_its_regions_and_buckets(make_job: Callable[..., Job], tmp_path: Path) -> None:
+def test_a_resumed_run_keeps_its_regions_and_buckets(make_job: Callable[..., Job]) -> None:
     job = make_job(*BASE, *DISCO, "plan.fuse_backend=eager", 'plan.fuse_time="0 s"')
     chosen = settle(job, FAST)
     assert chosen.plan.fuse and "operator fusion: the first step" in planning.fit(chosen, FAST).notes[0]
-    before_fusion = make_job(*BASE, 'mixing.bucket=["1 KiB", "3 KiB"]')
-    for stored in (chosen, before_fusion):
-        (tmp_path / "job.toml").write_text(dump(stored))
-        again = settle(resumed(job, load_stored(tmp_path / "job.toml")), FAST)
+    unfused = make_job(*BASE, 'mixing.bucket=["1 KiB", "3 KiB"]')
+    for stored in (chosen, unfused):
+        again = settle(resumed(job, stored), FAST)
         assert (again.plan.fuse, again.mixing) == (stored.plan.fuse, stored.mixing)
 
 

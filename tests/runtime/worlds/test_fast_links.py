@@ -13,7 +13,6 @@ import torch
 from shoal import cluster as clusters
 from shoal.cluster import Cluster
 from shoal.job import Job
-from shoal.job.stored import with_implied
 from shoal.runtime.worlds.fast_links import STAGED, Facts, describe, fast_groups, priced, site_of
 from shoal.runtime.worlds.process_addresses import lead_engines
 from shoal.transport.engines import HashStore, nccl_group
@@ -85,11 +84,6 @@ def test_workers_that_share_a_gpu_or_lack_nccl_use_the_transport() -> None:
 def test_cpus_use_gloo_only_on_request() -> None:
     sites = [site_of(job_with(fast_links=choice), clusters.local(2), "worker-0") for choice in ("auto", "always")]
     assert [site and site.gloo for site in sites] == [False, True]
-
-
-def test_a_stored_run_keeps_its_path() -> None:
-    stored = Job.model_validate(with_implied({"run": {"collective": "ring"}}))
-    assert site_of(stored, two_hosts(), "g-0") is None
 
 
 def test_the_link_within_a_host_is_priced_by_its_path() -> None:

@@ -10,7 +10,6 @@ from dataclasses import replace
 from shoal import cluster as clusters
 from shoal.cluster import Cluster, local
 from shoal.cluster.cards import LAUNCH_S, OPERATORS_PER_LAYER, OPERATORS_PER_NEW_LAYER
-from shoal.cluster.local import GPU_FLOPS
 from shoal.core import loading
 from shoal.core.graph.layers import repeated
 from shoal.core.plan import Plan
@@ -87,7 +86,7 @@ def on_chosen_gpus(
         gpu_names = earlier_gpus(earlier, workers)
         took_gpus_in_order = not earlier.devices[0].gpu and (hosted or len(earlier.devices) > 1)
         if took_gpus_in_order:
-            return _with_earlier_speeds(machine, earlier)
+            return machine
     if not gpu_names and has_own_plans(job, hosted=hosted):
         gpu_names = choose_gpus(job, workers, resources, fit)
     elif not (gpu_names or hosted or workers) and may_choose(workers) and job.plan.name == POOLING:
@@ -95,14 +94,6 @@ def on_chosen_gpus(
     if not gpu_names:
         return machine
     return on_gpus(job, gpu_names, machine.peers) if hosted else priced(job, on_gpus(job, gpu_names))
-
-
-def _with_earlier_speeds(machine: Cluster, earlier: Cluster) -> Cluster:
-    """A run that was planned without the speeds of its cards keeps its cuts."""
-    if any(device.flops != GPU_FLOPS for device in earlier.devices):
-        return machine
-    speeds = {"flops": GPU_FLOPS, "memory_bandwidth_bytes_per_s": earlier.devices[0].memory_bandwidth_bytes_per_s}
-    return replace(machine, devices=tuple(replace(device, **speeds) for device in machine.devices))
 
 
 def _with_stages(plan: Plan, machine: Cluster) -> tuple[str, ...]:

@@ -1,0 +1,185 @@
+"""``--resume`` through the commands: the stored settings stay, typed ones take effect, and friends may come and go."""
+
+from __future__ import annotations
+
+import json
+import random
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from offline import offline
+from shoal.analysis.predict import pretraining as timing
+from shoal.core.state import checkpoint, merge
+from shoal.errors import Notice
+from shoal.job import Job
+from shoal.job.stored import load_stored
+from shoal.job.tables import Run
+from shoal.optim import adamw
+from shoal.runtime.preparation.choices import length
+from task_jobs import QUESTIONS, save_model, write_records
+
+pytestmark = pytest.mark.system
+
+Shoal = Callable[..., Any]
+QUIET = ("--set=run.sample=0", "--threads=1")
+KEEP = ("--set=run.checkpoint_every=1", "--set=run.keep=100")
+PRETRAIN = ("pretrain", "books", "--set=data.sequence=32", "--set=batch.size=4", *QUIET)
+ALONE = {
+    "train": ("train", "job.toml", "--workers=1", *QUIET),
+    "finetune": ("finetune", "model", "fish.jsonl", *QUIET),
+    "pretrain": (*PRETRAIN, "--size=150k"),
+}
+
+
+def hosted(name: str) -> tuple[str, ...]:
+    return ("host", *ALONE[name][1:]) if name == "train" else (*ALONE[name], "--host")
+
+
+@pytest.fixture(autouse=True)
+def project(tiny_job: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[None]:
+    save_model(Path("model"), "llama", num_hidden_layers=1)
+    write_records(Path("fish.jsonl"), QUESTIONS)
+    Path("books").mkdir()
+    for number in range(10):
+        words = random.Random(number).choices(["sea", "reef", "tide", "fish", "fishing", "reefs"], k=600)
+        Path("books", f"{number}.txt").write_text(" ".join(words))
+    capsys.readouterr()
+    with offline():
+        yield
+
+
+def session(shoal: Shoal, *words: object) -> dict[str, Any]:
+    """The summary, with the step at which the session began."""
+    ran = shoal(*words, "--json")
+    assert ran.status == 0, ran.err
+    reports = [json.loads(line) for line in ran.out.splitlines()]
+    first_step = next(report["first_step"] for report in reports if report["kind"] == "start")
+    return reports[-1] | {"first_step": first_step}
+
+
+def saved(summary: dict[str, Any]) -> list[int]:
+    return checkpoint.committed(Path(summary["folder"], "checkpoints"))
+
+
+def job_of(summary: dict[str, Any]) -> Job:
+    return load_stored(Path(summary["folder"], "job.toml"))
+
+
+def weights(summary: dict[str, Any]) -> dict[str, torch.Tensor]:
+    return merge.merged(checkpoint.newest(Path(summary["folder"], "checkpoints")), fields=["model"])[0]
+
+
+@pytest.mark.parametrize("name", ALONE)
+def test_a_run_keeps_its_settings_and_checkpoints_alone_with_friends_and_alone_again(shoal: Shoal, name: str) -> None:
+    first = session(shoal, *ALONE[name], "--steps=4", *KEEP)
+    second = session(shoal, *ALONE[name], "--steps=5", "--resume")
+    assert (second["folder"], second["first_step"], saved(second)) == (first["folder"], 4, [1, 2, 3, 4, 5])
+
+    club = session(shoal, *hosted(name), "--steps=6", "--resume")
+    assert (club["folder"], club["first_step"]) == (first["folder"].replace("/1", "-open/1"), 5)
+    assert (job_of(club).mixing.name, job_of(club).optimizer) == ("adaptive", job_of(first).optimizer)
+    again = session(shoal, *hosted(name), "--steps=7", "--resume")
+    assert (again["folder"], again["first_step"], saved(again)) == (club["folder"], 6, [*range(1, 8)])
+
+    shutil.rmtree(Path(first["folder"], "inputs"))
+    last = session(shoal, *ALONE[name], "--steps=8", "--resume")
+    assert (last["first_step"], saved(last), job_of(last).mixing) == (7, [*range(1, 9)], job_of(first).mixing)
+    assert saved(first) == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize("setting", ["mixing.name=all-reduce", "plan.name=even"])
+def test_two_workers_that_go_on_as_a_host_and_back_train_the_model_of_one_run(shoal: Shoal, setting: str) -> None:
+    settings = (
+        "--set=run.sample=0",
+        "--set=run.precision=float64",
+        "--set=schedule.name=constant",
+        "--set=model.args.layers=2",
+    )
+    whole = session(shoal, "simulate", "job.toml", "--workers=1", *settings, "--steps=6")
+    first = session(shoal, "train", "job.toml", "--workers=2", *settings, f"--set={setting}", "--steps=2")
+    host = ("host", first["folder"], "--resume", "--set=plan.name=data-parallel")
+    club = session(shoal, *host, "--steps=3")
+    assert session(shoal, *host, "--steps=4")["folder"] == club["folder"]
+    last = session(shoal, "train", club["folder"], "--resume", "--steps=6")
+    assert last["first_step"] == 4
+    torch.testing.assert_close(weights(last), weights(whole), atol=1e-9, rtol=0)
+
+
+def test_changed_defaults_leave_a_resumed_job_and_its_model_equal(
+    shoal: Shoal, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command = ("simulate", "job.toml", "--workers=1", "--set=schedule.name=constant")
+    whole = session(shoal, *command, "--runs=whole")
+    first = session(shoal, *command, "--steps=3")
+    with monkeypatch.context() as patch:
+        patch.setattr(Run.model_fields["seed"], "default", 7)
+        patch.setattr(adamw.Options.model_fields["betas"], "default", (0.5, 0.5))
+        try:
+            for model in (Run, Job, adamw.Options):
+                model.model_rebuild(force=True)
+            resumed = session(shoal, *command, "--steps=6", "--resume")
+            new = session(shoal, *command, "--runs=new")
+        finally:
+            patch.undo()
+            for model in (Run, Job, adamw.Options):
+                model.model_rebuild(force=True)
+    assert (resumed["folder"], resumed["first_step"]) == (first["folder"], 3)
+    assert job_of(resumed) == job_of(whole) and resumed["digests"] == whole["digests"]
+    assert (job_of(new).run.seed, job_of(new).options["optim"].betas) == (7, (0.5, 0.5))
+
+
+def test_changed_choices_of_finetune_leave_a_resumed_job_equal(shoal: Shoal, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = job_of(session(shoal, *ALONE["finetune"], "--steps=2"))
+    monkeypatch.setattr(length, "EVALUATED", 1)
+    monkeypatch.setattr("shoal.tasks.causal_lm.CausalLM.learning_rate", lambda *_, **__: (0.5, "another rule"))
+    ran = shoal(*ALONE["finetune"], "--steps=3", "--resume")
+    assert ran.status == 0 and "run.steps is now 3; it was 2" in ran.out
+    assert load_stored("runs/fish/1/job.toml") == before.with_values({"run.steps": 3})
+    assert [path.name for path in Path().glob("fish*.toml")] == ["fish.toml"]
+    refused = shoal(*ALONE["finetune"], "--steps=4", "--resume", "--set=optimizer.lr=0.5")
+    assert refused.status == 2 and "optimizer.lr" in refused.err and len(refused.err.splitlines()) == 1
+
+
+def test_a_time_or_tokens_set_the_length_of_a_resumed_pretraining(
+    shoal: Shoal, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(timing.Measured, "__call__", lambda self, given, recipe: 100 / 1.03)
+    first = session(shoal, *ALONE["pretrain"], "--steps=2")
+    assert session(shoal, *PRETRAIN, "--time=412s", "--resume")["step"] == 4
+    assert session(shoal, *PRETRAIN, f"--tokens={5 * 4 * 32}", "--resume")["step"] == 5
+    before = job_of(first)
+    for words, text in (
+        (["--time=112s"], "--time"),
+        (["--time=1h", "--steps=9"], "--steps sets its length"),
+        (["--size=2M"], "--size"),
+        (["--tokenizer=bytes", "--steps=9"], "data.tokenizer"),
+    ):
+        refused = shoal(*PRETRAIN, *words, "--resume")
+        assert refused.status == 2 and text in refused.err, refused.err
+    assert job_of(first) == before and [path.name for path in Path("runs/books").iterdir()] == ["1"]
+
+    Path(first["folder"], "given.toml").unlink()
+    with pytest.warns(Notice, match="--time: the run has not recorded its own"):
+        assert shoal(*PRETRAIN, "--time=1h", "--resume", "--dry-run").status == 0
+
+
+def test_a_job_file_keeps_its_typed_workers_and_takes_its_edits(shoal: Shoal) -> None:
+    session(shoal, "simulate", "job.toml", "--workers=3", "--steps=2", "--set=run.log_every=1")
+    Path("job.toml").write_text(Path("job.toml").read_text().replace("steps = 6", "steps = 4"))
+    resumed = session(shoal, "simulate", "job.toml", "--resume")
+    assert (resumed["workers"], resumed["step"], job_of(resumed).run.log_every) == (3, 4, 1)
+
+
+def test_hosting_other_data_or_private_data_takes_over_no_run(shoal: Shoal) -> None:
+    Path("other.txt").write_text("another text, which is also long enough. " * 60)
+    session(shoal, *ALONE["train"], "--steps=1")
+    refused = shoal(*hosted("train"), "--resume", "--set=data.private=true")
+    assert refused.status == 2 and not Path("runs/tiny-open").exists()
+    assert (
+        session(shoal, *hosted("train"), "--resume", "--steps=1", '--set=data.files=["other.txt"]')["first_step"] == 0
+    )
