@@ -125,7 +125,9 @@ def test_ctrl_c_ends_a_silent_download_and_leaves_no_part(request, tmp_path, sub
     server.fault = Fault("silent", on, times=1)
     variables = {"HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}", "HF_HUB_CACHE": str(tmp_path / "cache/hub")}
     variables |= {"HF_HUB_DOWNLOAD_TIMEOUT": "600", "HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_IMPLICIT_TOKEN": "1"}
-    command = [sys.executable, "-c", PROGRAMS[subject]]  # a fork would have read the variables already
+    # As the command does. An uncaught interrupt would kill the process without waiting for Arrow's threads.
+    script = f"try: {PROGRAMS[subject]}\nexcept KeyboardInterrupt: raise SystemExit(130)"
+    command = [sys.executable, "-c", script]  # a fork would have read the variables already
     with subprocess.Popen(command, env=os.environ | variables, stderr=subprocess.PIPE, text=True) as program:
         try:
             deadline = time.monotonic() + 120
@@ -135,5 +137,5 @@ def test_ctrl_c_ends_a_silent_download_and_leaves_no_part(request, tmp_path, sub
             _, errors = program.communicate(timeout=30)
         finally:
             program.kill()
-    assert not server.fault.times and program.returncode == -signal.SIGINT, errors
+    assert not server.fault.times and program.returncode == 130, errors
     assert not [*tmp_path.rglob("*.incomplete"), *tmp_path.rglob("*.jsonl")]
