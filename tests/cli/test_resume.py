@@ -5,14 +5,17 @@ from __future__ import annotations
 import json
 import random
 import shutil
-from collections.abc import Callable, Iterator
+import signal
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 
-from offline import offline
+from cli.conftest import Ran
+from cli.test_joining import ALL_REDUCE, Machine, machines, members, started, until
+from forks import Program
 from shoal.analysis.predict import pretraining as timing
 from shoal.core.state import checkpoint, merge
 from shoal.errors import Notice
@@ -23,6 +26,7 @@ from shoal.optim import adamw
 from shoal.runtime.preparation.choices import length
 from task_jobs import QUESTIONS, save_model, write_records
 
+__all__ = ["machines", "started"]
 pytestmark = pytest.mark.system
 
 Shoal = Callable[..., Any]
@@ -41,7 +45,7 @@ def hosted(name: str) -> tuple[str, ...]:
 
 
 @pytest.fixture(autouse=True)
-def project(tiny_job: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[None]:
+def project(tiny_job: Path, capsys: pytest.CaptureFixture[str]) -> None:
     save_model(Path("model"), "llama", num_hidden_layers=1)
     write_records(Path("fish.jsonl"), QUESTIONS)
     Path("books").mkdir()
@@ -49,8 +53,26 @@ def project(tiny_job: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[None
         words = random.Random(number).choices(["sea", "reef", "tide", "fish", "fishing", "reefs"], k=600)
         Path("books", f"{number}.txt").write_text(" ".join(words))
     capsys.readouterr()
-    with offline():
-        yield
+
+
+@pytest.fixture
+def host(machines: Callable[[str], Machine]) -> Machine:
+    """Works in the project's folder, in a network without a way out."""
+    machine = machines("host")
+    machine.home = Path.cwd()
+    return machine
+
+
+@pytest.fixture
+def offline_shoal(host: Machine) -> Shoal:
+    """As ``shoal``, for commands that may host a run."""
+
+    def run(*words: object) -> Ran:
+        program = host.start(*words)
+        out, err = program.communicate()
+        return Ran(program.returncode, out, err)
+
+    return run
 
 
 def session(shoal: Shoal, *words: object) -> dict[str, Any]:
@@ -75,37 +97,37 @@ def weights(summary: dict[str, Any]) -> dict[str, torch.Tensor]:
 
 
 @pytest.mark.parametrize("name", ALONE)
-def test_a_run_keeps_its_settings_and_checkpoints_alone_with_friends_and_alone_again(shoal: Shoal, name: str) -> None:
-    first = session(shoal, *ALONE[name], "--steps=4", *KEEP)
-    second = session(shoal, *ALONE[name], "--steps=5", "--resume")
+def test_a_run_keeps_its_settings_and_checkpoints_alone_hosted_and_alone_again(
+    offline_shoal: Shoal, name: str
+) -> None:
+    first = session(offline_shoal, *ALONE[name], "--steps=4", *KEEP)
+    second = session(offline_shoal, *ALONE[name], "--steps=5", "--resume")
     assert (second["folder"], second["first_step"], saved(second)) == (first["folder"], 4, [1, 2, 3, 4, 5])
 
-    club = session(shoal, *hosted(name), "--steps=6", "--resume")
+    club = session(offline_shoal, *hosted(name), "--steps=6", "--resume")
     assert (club["folder"], club["first_step"]) == (first["folder"].replace("/1", "-open/1"), 5)
     assert (job_of(club).mixing.name, job_of(club).optimizer) == ("adaptive", job_of(first).optimizer)
-    again = session(shoal, *hosted(name), "--steps=7", "--resume")
+    again = session(offline_shoal, *hosted(name), "--steps=7", "--resume")
     assert (again["folder"], again["first_step"], saved(again)) == (club["folder"], 6, [*range(1, 8)])
 
     shutil.rmtree(Path(first["folder"], "inputs"))
-    last = session(shoal, *ALONE[name], "--steps=8", "--resume")
+    last = session(offline_shoal, *ALONE[name], "--steps=8", "--resume")
     assert (last["first_step"], saved(last), job_of(last).mixing) == (7, [*range(1, 9)], job_of(first).mixing)
     assert saved(first) == [1, 2, 3, 4, 5]
 
 
 @pytest.mark.parametrize("setting", ["mixing.name=all-reduce", "plan.name=even"])
-def test_two_workers_that_go_on_as_a_host_and_back_train_the_model_of_one_run(shoal: Shoal, setting: str) -> None:
-    settings = (
-        "--set=run.sample=0",
-        "--set=run.precision=float64",
-        "--set=schedule.name=constant",
-        "--set=model.args.layers=2",
-    )
-    whole = session(shoal, "simulate", "job.toml", "--workers=1", *settings, "--steps=6")
-    first = session(shoal, "train", "job.toml", "--workers=2", *settings, f"--set={setting}", "--steps=2")
+def test_going_from_two_workers_to_a_host_and_back_changes_no_weight(
+    offline_shoal: Shoal, setting: str
+) -> None:
+    keys = ("run.sample=0", "run.precision=float64", "schedule.name=constant", "model.args.layers=2")
+    settings = [f"--set={key}" for key in keys]
+    whole = session(offline_shoal, "simulate", "job.toml", "--workers=1", *settings, "--steps=6")
+    first = session(offline_shoal, "train", "job.toml", "--workers=2", *settings, f"--set={setting}", "--steps=2")
     host = ("host", first["folder"], "--resume", "--set=plan.name=data-parallel")
-    club = session(shoal, *host, "--steps=3")
-    assert session(shoal, *host, "--steps=4")["folder"] == club["folder"]
-    last = session(shoal, "train", club["folder"], "--resume", "--steps=6")
+    club = session(offline_shoal, *host, "--steps=3")
+    assert session(offline_shoal, *host, "--steps=4")["folder"] == club["folder"]
+    last = session(offline_shoal, "train", club["folder"], "--resume", "--steps=6")
     assert last["first_step"] == 4
     torch.testing.assert_close(weights(last), weights(whole), atol=1e-9, rtol=0)
 
@@ -175,11 +197,27 @@ def test_a_job_file_keeps_its_typed_workers_and_takes_its_edits(shoal: Shoal) ->
     assert (resumed["workers"], resumed["step"], job_of(resumed).run.log_every) == (3, 4, 1)
 
 
-def test_hosting_other_data_or_private_data_takes_over_no_run(shoal: Shoal) -> None:
+def test_hosting_other_data_or_private_data_takes_over_no_run(offline_shoal: Shoal) -> None:
     Path("other.txt").write_text("another text, which is also long enough. " * 60)
-    session(shoal, *ALONE["train"], "--steps=1")
-    refused = shoal(*hosted("train"), "--resume", "--set=data.private=true")
+    session(offline_shoal, *ALONE["train"], "--steps=1")
+    refused = offline_shoal(*hosted("train"), "--resume", "--set=data.private=true")
     assert refused.status == 2 and not Path("runs/tiny-open").exists()
-    assert (
-        session(shoal, *hosted("train"), "--resume", "--steps=1", '--set=data.files=["other.txt"]')["first_step"] == 0
-    )
+    other = session(offline_shoal, *hosted("train"), "--resume", "--steps=1", '--set=data.files=["other.txt"]')
+    assert other["first_step"] == 0
+
+
+def test_a_friend_joins_a_run_that_began_alone_and_its_settings_then_hold(
+    offline_shoal: Shoal, host: Machine, machines: Callable[[str], Machine], started: list[Program]
+) -> None:
+    alone = session(offline_shoal, *ALONE["train"], "--steps=30", "--set=optimizer.lr=0.02", *ALL_REDUCE)
+    started.append(hosting := host.start(*hosted("train"), "--resume", "--steps=1000000", "--json"))
+    invitation = until(hosting, "invitation")["invitation"]
+    started.append(friend := machines("friend").start("join", invitation, "--json"))
+    members(friend, 2)
+    step = until(friend, "step")
+    assert step["step"] > 30 and step["loss"] < 1.1 * alone["train_loss"]
+
+    hosting.send_signal(signal.SIGINT)
+    hosting.communicate()
+    refused = offline_shoal(*hosted("train"), "--resume", "--set=run.keep=9")
+    assert refused.status == 2 and "run.keep" in refused.err and "in progress elsewhere" in refused.err

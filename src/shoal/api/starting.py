@@ -99,11 +99,11 @@ def finetune(
     _overrides(settings)  # refuses a wrong value before anything is copied
     runs = Path(runs)
     data, validation = in_memory.splits_of(data, validation)
-    paths = tuple(in_memory.paths_of(data, runs, resumes=resume))
+    paths = tuple(in_memory.paths_of(data, runs))
     saved = saved_model(model, tokenizer, runs, resumed_on=paths if resume else None)
     source = FinetuneSource(
         data=paths,
-        validation=() if validation is None else tuple(in_memory.paths_of(validation, runs, resumes=resume)),
+        validation=() if validation is None else tuple(in_memory.paths_of(validation, runs)),
         model=saved.path,
         task=task,
         rewards=reward_code.names_of(rewards),
@@ -186,8 +186,8 @@ def pretrain(
     runs = Path(runs)
     data, validation = in_memory.splits_of(data, validation)
     source = PretrainSource(
-        data=tuple(in_memory.paths_of(data, runs, resumes=resume)),
-        validation=() if validation is None else tuple(in_memory.paths_of(validation, runs, resumes=resume)),
+        data=tuple(in_memory.paths_of(data, runs)),
+        validation=() if validation is None else tuple(in_memory.paths_of(validation, runs)),
         size=None if size is None else str(size),
         time=None if time is None else str(time),
         cards=_texts(cards),
@@ -299,7 +299,7 @@ def join(
     if data is not None:
         from shoal.integrations import in_memory
 
-        paths = in_memory.paths_of(data, Path(runs), resumes=os.path.isdir(invitation))
+        paths = in_memory.paths_of(data, Path(runs))
     spec = LaunchSpec(
         source=JoinSource(
             invitation=os.fspath(invitation),

@@ -46,7 +46,7 @@ def class_names(data: Any) -> dict[str, Sequence[str]]:
     return tables.class_names(data)
 
 
-def paths_of(data: Any, runs: Path, *, resumes: bool = False) -> list[str]:
+def paths_of(data: Any, runs: Path) -> list[str]:
     """The paths that `data` names, or that of a file or folder in `runs` with its records, named after their content.
 
     Raises:

@@ -175,7 +175,7 @@ def _checked(chosen: Request, world: World, *, names_data: bool) -> Request:
         chosen = replace(chosen, job=chosen.job.with_inputs(None))
     resumed_inputs.refuse_other_inputs(chosen, as_written=world != "open")
     if chosen.stored is not None and chosen.folder is not None:
-        rereading.update(chosen.stored, chosen.folder)
+        rereading.update(chosen.stored, chosen.folder, hosted=world == "open")
     return resumed_inputs.with_same_shards(resumed_inputs.with_kept_data(chosen) if names_data else chosen)
 
 
