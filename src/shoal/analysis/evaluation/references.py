@@ -16,7 +16,7 @@ from shoal.core.prompts import Prompting
 from shoal.core.tasks import task_of
 from shoal.data.chat.replies import ParsedReply
 from shoal.data.packing import Origins, Packed
-from shoal.data.records import Forms, RecordFile, Rules, open_records
+from shoal.data.records import Forms, RecordFile, open_records
 from shoal.data.splits import find_splits
 from shoal.data.tasks import fields
 from shoal.data.tasks.prompts import record_of
@@ -110,7 +110,7 @@ def _answers_of(job: Job, file: RecordFile, numbers: Collection[int]) -> dict[in
         names = fields.preference_fields(file.first, file.name, names)[0]
     elif task == "seq2seq":
         names = names or fields.source_and_target(file.first)
-    forms = Forms(file.first, file.name, names, rules=Rules(text_only=job.data.text_only))
+    forms = Forms(file.first, file.name, names, text_only=job.data.text_only)
     answers = {}
     for place, record in islice(file, max(numbers, default=0)):
         if place.number in numbers and isinstance(conversation := forms.read(record).sample, Conversation):

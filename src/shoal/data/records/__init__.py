@@ -17,13 +17,11 @@ Another task's corpus is built from the same parts::
 from shoal.data.records.corpus import load_records
 from shoal.data.records.files import RecordFile, blaming, digest_of, hold_out, open_records
 from shoal.data.records.forms import Forms, Reading, read_form
-from shoal.data.records.rules import Rules
 
 __all__ = [
     "Forms",
     "Reading",
     "RecordFile",
-    "Rules",
     "blaming",
     "digest_of",
     "hold_out",

@@ -27,7 +27,6 @@ from shoal.data.records.closings import with_learned_closings
 from shoal.data.records.files import RecordFile, blaming, digest_of, hold_out, open_records
 from shoal.data.records.forms import Forms
 from shoal.data.records.marked_parts import with_context
-from shoal.data.records.rules import Rules
 from shoal.data.records.spool import Spool
 from shoal.data.records.system_prompts import SystemPrompts
 from shoal.data.records.template_usage import UsageCounter, Variables, read_with_variables
@@ -75,9 +74,8 @@ def load_records(
 
     def write(path: Path, usage: UsageCounter) -> None:
         accounting = splits.accounting()
-        rules = Rules(text_only=text_only)
         files = open_records(splits, encoding, accounting)
-        readers = [(file, Forms(file.first, file.name, fields, rules=rules)) for file in files]
+        readers = [(file, Forms(file.first, file.name, fields, text_only=text_only)) for file in files]
         system_prompts = SystemPrompts(system, usage)
         samples = _Samples(accounting, _Writer(template, system_prompts, horizon))
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -31,7 +31,6 @@ from shoal.data.records.names import (
     side_of,
 )
 from shoal.data.records.record_fields import SIDE, Fields, Form, by_plain_name
-from shoal.data.records.rules import DEFAULT_RULES, Rules
 from shoal.data.turns import (
     ASSISTANT,
     SYSTEM,
@@ -45,6 +44,7 @@ from shoal.data.turns import (
     oddities,
     parsed,
     read_tools,
+    read_turns,
     unpacked,
 )
 from shoal.errors import UserError
@@ -95,7 +95,7 @@ class Forms:
     Args:
         first: the file's first records.
         name: the file's name, for errors.
-        given: the job's ``data.fields``.
+        given, text_only: the job's ``data.fields`` and ``data.text_only``.
 
     Raises:
         UserError: it is not clear which fields to read, or a given one does not exist.
@@ -107,9 +107,9 @@ class Forms:
         name: str,
         given: Sequence[str] | None = None,
         *,
-        rules: Rules = DEFAULT_RULES,
+        text_only: bool = False,
     ) -> None:
-        self._rules = rules
+        self._text_only = text_only
         there = list(dict.fromkeys(key for record in first for key in record))
         check_given(given, there, name)
         self._name = name
@@ -136,7 +136,7 @@ class Forms:
         if len(whole) > 1:
             raise unclear(list(record), self._name)
         if whole:
-            return read_form(record, whole[0], exact=self._given is not None, rules=self._rules)
+            return read_form(record, whole[0], exact=self._given is not None, text_only=self._text_only)
         nearest = max(chain(*self._tiers(record)), key=lambda form: _filled(record, form), default=None)
         if nearest is None:
             return Reading(dropped="no known fields")
@@ -158,18 +158,19 @@ def fitting(record: Mapping[str, Any], tiers: Iterable[Sequence[Form]]) -> list[
     return []
 
 
-def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False, rules: Rules = DEFAULT_RULES) -> Reading:
+def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False, text_only: bool = False) -> Reading:
     """The sample in the fields `form` of `record`, with the system prompt, history, tools and marks beside them.
 
     ``read_form(record, ("prompt", "rejected"))`` reads the other answer of a preference pair.
 
     Args:
         exact: add no further text to the prompt.
+        text_only: the job's ``data.text_only``.
 
     Raises:
         ValueError: as `Forms.read`.
     """
-    fields = Fields(_with_unnested_prompt(record, form), form, exact=exact, rules=rules)
+    fields = Fields(_with_unnested_prompt(record, form), form, exact=exact, text_only=text_only)
     if len(form) == 1:
         answer = unpacked(record.get(form[0]))
         answer = [answer] if is_messages([answer]) else answer
@@ -187,7 +188,7 @@ def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False, rul
         sample = Conversation(turns, tools, {key: value for key, value in variables.items() if value is not None})
     dropped = marked(record, form, fields.used, conversation=not isinstance(sample, str))
     attached = [] if dropped else fields.attached(is_text=isinstance(sample, str))
-    if rules.text_only and (attached or any(attachments.kind_named(n.rpartition(".")[2]) for n in fields.ignored)):
+    if text_only and (attached or any(attachments.kind_named(n.rpartition(".")[2]) for n in fields.ignored)):
         sample = _without_placeholders(sample)
     if not dropped and isinstance(sample, Conversation) and not any(map(is_learned, sample.turns)):
         dropped = _why_nothing_is_learned(sample, fields.ignored)
@@ -226,11 +227,7 @@ def _turns(fields: Fields, answer: Any) -> list[Turn]:
         pair = preference_pair(tuple(fields.record))
         if pair is not None and last in pair:  # their common start is the prompt
             rival = unpacked(fields.record[pair[1 - pair.index(last)]])
-            shared = (
-                min(_shared(replace(fields.rules, text_only=True).turns(rival), turns), len(turns) - 1)
-                if is_messages(rival)
-                else 0
-            )
+            shared = min(_shared(read_turns(rival, text_only=True), turns), len(turns) - 1) if is_messages(rival) else 0
             turns = [*as_context(turns[:shared]), *turns[shared:]]
     else:
         turns = [*as_context(prompt), Turn(role=ASSISTANT, content=text_of(answer))]

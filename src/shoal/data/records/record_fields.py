@@ -8,11 +8,10 @@ from typing import Any
 
 from shoal.data import attachments
 from shoal.data.accounting import is_empty
-from shoal.data.content import plain
+from shoal.data.content import Omissions, plain
 from shoal.data.parts import Keys, are_parts, has_clear_part, text_in
 from shoal.data.records.names import SYSTEMS
-from shoal.data.records.rules import Rules
-from shoal.data.turns import Turn, is_messages, messages_or_text
+from shoal.data.turns import Turn, is_messages, messages_or_text, read_turns
 
 Form = tuple[str, ...]
 """A field with a text or a conversation, or prompt fields followed by the answer field."""
@@ -23,10 +22,10 @@ SIDE = {*SYSTEMS, "history"}
 class Fields:
     """A record whose optional fields count as used once they are taken."""
 
-    def __init__(self, record: Mapping[str, Any], form: Form, *, exact: bool, rules: Rules) -> None:
+    def __init__(self, record: Mapping[str, Any], form: Form, *, exact: bool, text_only: bool) -> None:
         self.record, self.form, self.names, self._exact = record, form, by_plain_name(tuple(record)), exact
         self.used, self.ignored = set(form), list[str]()
-        self.rules = rules
+        self._text_only = text_only
 
     def take(self, names: Iterable[str], *, always: bool = False) -> Any:
         """The first of these fields that is not empty. Where the job lists fields, only those, unless `always`."""
@@ -41,7 +40,7 @@ class Fields:
         return None
 
     def turns(self, name: str, messages: Sequence[Any]) -> list[Turn]:
-        return self.rules.turns(messages, self.ignored, f"{name}.")
+        return read_turns(messages, self.ignored, prefix=f"{name}.", text_only=self._text_only)
 
     def messages_or_text(self, name: str, role: str) -> Any:
         """As `shoal.data.turns.messages_or_text` for the field `name`. Content parts are a message of `role`."""
@@ -54,7 +53,7 @@ class Fields:
     def text_of_parts(self, name: str, value: Any) -> str | None:
         """None unless `value`, of the field `name`, is content parts or Gemini's table of them."""
         is_table = isinstance(value, dict) and isinstance(value.get("parts"), list)
-        omissions = self.rules.omissions(self.ignored, f"{name}.")
+        omissions = Omissions(names=self.ignored, prefix=f"{name}.", text_only=self._text_only)
         if not is_table:
             return text_in(value, omissions) if are_parts(value) else None
         keys = Keys(value)
@@ -68,7 +67,7 @@ class Fields:
 
         Beside a plain text, a link only says where a page had its picture.
         """
-        omissions = self.rules.omissions([])
+        omissions = Omissions(names=[], text_only=self._text_only)
         for name, value in self.record.items():
             kind = None if name in self.used else attachments.in_field(name, value)
             if kind is not None and not (is_text and attachments.is_link(name)):

@@ -73,7 +73,7 @@ def entries(request: Request) -> Iterator[Entry]:
 def _of_records(request: Request) -> Iterator[Entry]:
     frame = _Frame(request)
     for file in request.files():
-        forms = Forms(file.first, file.name, request.fields, rules=request.rules)
+        forms = Forms(file.first, file.name, request.fields, text_only=request.text_only)
         for place, record in file:
             with blaming(place):
                 reading = forms.read(record)

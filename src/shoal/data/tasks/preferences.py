@@ -78,7 +78,9 @@ def _tokenised(
 ) -> Tokenised | None:
     """None if the record is dropped."""
     accounting = request.accounting
-    readings = [read_form(record, form, exact=request.fields is not None, rules=request.rules) for form in forms]
+    readings = [
+        read_form(record, form, exact=request.fields is not None, text_only=request.text_only) for form in forms
+    ]
     accounting.fields(place, record, {name for reading in readings for name in reading.used})
     ignored = {name for reading in readings for name in reading.ignored}
     replace(readings[0], ignored=ignored).account(accounting, place)

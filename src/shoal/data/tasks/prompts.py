@@ -15,14 +15,14 @@ from torch import Tensor
 from shoal.data.accounting import Place, is_empty
 from shoal.data.content import REASONING, is_flat_list, plain, text_or_json
 from shoal.data.formats import separated
-from shoal.data.records import Rules, blaming, digest_of, read_form
+from shoal.data.records import blaming, digest_of, read_form
 from shoal.data.records.names import CHOICES
 from shoal.data.records.number_columns import NumberColumns
 from shoal.data.tasks import fields
 from shoal.data.tasks.reading import Request
 from shoal.data.tasks.store import Entry, Layout, Rows
 from shoal.data.tokenizer import Part, Tokenizer
-from shoal.data.turns import ASSISTANT, Conversation, Turn, is_messages, messages_or_text, parsed
+from shoal.data.turns import ASSISTANT, Conversation, Turn, is_messages, messages_or_text, parsed, read_turns
 
 Record = dict[str, Any]
 """See `record_of`."""
@@ -147,7 +147,7 @@ def _read(
     named = [*form] if source.answer is None else [*form, source.answer]
     record = dict.fromkeys(named) | fields.with_nested(columns, named)
     answered = {**record, _PLACEHOLDER: _PLACEHOLDER}
-    reading = read_form(answered, (*form, _PLACEHOLDER), exact=request.fields is not None, rules=request.rules)
+    reading = read_form(answered, (*form, _PLACEHOLDER), exact=request.fields is not None, text_only=request.text_only)
     used = {name: value for name, value in record.items() if name in named or name in reading.used}
     request.accounting.fields(place, used, used)
     for name in reading.attachments:
@@ -173,26 +173,26 @@ def _read(
     stored = {
         "number": place.number,
         "prompt": messages if has_messages else turns[-1]["content"],
-        "answer": last_message if source.answer is None else _answer_text(answer, request.rules),
+        "answer": last_message if source.answer is None else _answer_text(answer, text_only=request.text_only),
         "pattern": next((text_or_json(value) for name, value in record.items() if plain(name) == "pattern"), ""),
         "columns": {name: source.numbers.value(name, value) for name, value in columns.items() if name != "prompt"},
     }
     if accepted := _accepted_answers(answer, is_csv=source.is_csv):
         stored["accepted"] = accepted
-    answer_turns = last_turns if source.answer is None else _answer_turns(answer, request.rules)
+    answer_turns = last_turns if source.answer is None else _answer_turns(answer, text_only=request.text_only)
     if calls := _calls_in(answer_turns):
         stored["calls"] = calls
     return request.system_prompts.applied(replace(reading.sample, turns=turns)), stored
 
 
-def _answer_text(value: Any, rules: Rules) -> str:
-    turns = _answer_turns(value, rules)
+def _answer_text(value: Any, *, text_only: bool) -> str:
+    turns = _answer_turns(value, text_only=text_only)
     return turns[-1]["content"] if turns else text_or_json(messages_or_text(value))
 
 
-def _answer_turns(value: Any, rules: Rules) -> list[Turn]:
+def _answer_turns(value: Any, *, text_only: bool) -> list[Turn]:
     answer = messages_or_text(value)
-    return rules.turns(answer) if is_messages(answer) else []
+    return read_turns(answer, text_only=text_only) if is_messages(answer) else []
 
 
 def _calls_in(turns: Sequence[Turn]) -> list[dict[str, Any]]:

@@ -11,8 +11,8 @@ from shoal.data.accounting import Accounting, Place
 from shoal.data.chat.formatted import FormattingOnce
 from shoal.data.chat.round_trip import CheckedSplitter
 from shoal.data.chat.samples import Splitter
+from shoal.data.content import Omissions
 from shoal.data.records import RecordFile, blaming, open_records
-from shoal.data.records.rules import DEFAULT_RULES, Rules
 from shoal.data.records.system_prompts import SystemPrompts
 from shoal.data.splits import Splits
 from shoal.data.tokenizer import Tokenizer
@@ -40,7 +40,7 @@ class Request:
     limit: int
     accounting: Accounting
     system_prompts: SystemPrompts
-    rules: Rules = DEFAULT_RULES
+    text_only: bool
 
     @cached_property
     def splitter(self) -> Splitter:
@@ -55,7 +55,7 @@ class Request:
 
         Only a prompt keeps what is marked as context.
         """
-        omissions = self.rules.omissions([])
+        omissions = Omissions(names=[], text_only=self.text_only)
         with blaming(place):
             if any("tool_calls" in turn for turn in turns):
                 omissions.refuse("tool_calls", "a tool call")

@@ -38,7 +38,7 @@ def entries(request: Request) -> Iterator[Entry]:
     keeps_lines = "\n" in request.tokenizer.decode(request.tokenizer.encode("a\na"))
     for file in request.files():
         names = request.fields or fields.source_and_target(file.first)
-        forms = Forms(file.first, file.name, names, rules=request.rules)
+        forms = Forms(file.first, file.name, names, text_only=request.text_only)
         for place, record in file:
             with blaming(place):
                 reading = forms.read(record)

@@ -13,7 +13,6 @@ from shoal.data import stdlib, text, tokens
 from shoal.data.accounting import Accounting
 from shoal.data.chat import load_template
 from shoal.data.chat.formatted import FormattingOnce
-from shoal.data.records import Rules
 from shoal.data.records.system_prompts import SystemPrompts
 from shoal.data.records.template_usage import UsageCounter, Variables, read_with_variables
 from shoal.data.splits import Splits, find_splits
@@ -105,7 +104,7 @@ def load_sequences(
             tokenizer=words,
             template=None if renderer is None else FormattingOnce(renderer),
             limit=limit,
-            rules=Rules(text_only=text_only),
+            text_only=text_only,
             accounting=accounting,
             system_prompts=SystemPrompts(system, usage),
         )

@@ -18,7 +18,7 @@ from shoal.data.accounting import Accounting
 from shoal.data.content import plain
 from shoal.data.formats import columnar
 from shoal.data.listing import kind_of
-from shoal.data.records import Forms, Rules
+from shoal.data.records import Forms
 from shoal.data.records.names import ANSWERS, PROMPTS, SYSTEMS, preference_pair
 from shoal.data.splits import find_splits
 from shoal.data.tasks import fields
@@ -253,7 +253,7 @@ def _form(job: Job, invocation: Invocation, task: str, file: SampledFile) -> lis
     if known_pair is not None and task == "seq2seq":
         return None
     try:
-        forms = Forms(file.records, file.path.name, rules=Rules(text_only=True))  # loading refuses the rest
+        forms = Forms(file.records, file.path.name, text_only=True)  # loading refuses the rest
     except UserError as error:
         if known_pair is not None:
             return [*known_pair]
