@@ -291,6 +291,10 @@ def test_a_pools_worth_falls_with_its_bits_and_says_when_those_were_not_measured
     worths = [each["worth"] for each in predictions]
     assert worths[0] > worths[1] > 1.1 * worths[2]
     assert not any(each["unmeasured"] for each in predictions)
+    lowest, highest = predictions[-1]["worth_range"]
+    assert lowest < worths[-1] < highest
+    ran = shoal("worth", "model", "fish.jsonl", *as_flags(SMALL), *pool, "--set", tables[-1])
+    assert f"{lowest:.2f} to {highest:.2f} times as fast" in ran.out
     ran = shoal("worth", "model", "fish.jsonl", *as_flags(SMALL), *pool, "--set", "compress.name=int8")
     assert "extrapolated: the cost in loss was not measured with int8" in ran.out
 

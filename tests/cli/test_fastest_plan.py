@@ -34,6 +34,9 @@ def test_the_plan_stands_beside_its_rivals_and_says_why_a_device_is_unused(
     chosen, _, single = found["comparison"]
     assert (chosen["devices"], single["devices"], chosen["step_s"]) == (2, 1, found["prediction"]["step_s"])
     assert 1.3 < chosen["speed_up"] == pytest.approx(single["step_s"] / chosen["step_s"] / chosen["steps"])
+    lowest, highest = chosen["speed_up_range"]
+    assert lowest < chosen["speed_up"] < highest and f"{lowest:.2f} to {highest:.2f}" in shown
+    assert single["speed_up_range"] == [1.0, 1.0]
     assert list(found["why_unused"]) == ["s1"] and "link" in found["why_unused"]["s1"]
 
 

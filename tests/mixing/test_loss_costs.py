@@ -2,12 +2,14 @@
 
 from dataclasses import asdict, replace
 from itertools import pairwise, product
+from math import inf
+from statistics import fmean, median
 
 import pytest
 
 from shoal.mixing import loss_costs
 from shoal.mixing.group_rule import SMALLEST_GROUP, outer_momentum
-from shoal.mixing.loss_costs import steps_per_exact_step, unmeasured
+from shoal.mixing.loss_costs import left_out_prices, price_range, steps_per_exact_step, unmeasured, worth_range
 from shoal.mixing.loss_table import DeltaRun, measured
 from shoal.mixing.prices import LONG_PERIODS, PERIODS
 
@@ -27,10 +29,47 @@ def by_the_rule(**fields) -> DeltaRun:
     return replace(run, momentum=momentum if run.members >= SMALLEST_GROUP else 0.0)
 
 
-def test_every_measured_run_is_priced_within_15_per_cent_and_is_not_called_extrapolated():
-    for run, cost in measured().deltas:
-        assert price(run) == pytest.approx(cost, rel=0.15), run
-        assert not unmeasured(**arguments(run))
+def test_no_measured_run_is_called_extrapolated():
+    assert not any(unmeasured(**arguments(run)) for run, _ in measured().deltas)
+
+
+def test_a_run_that_is_left_out_of_the_table_is_priced_by_the_others(monkeypatch):
+    table = measured()
+    monkeypatch.setattr(loss_costs, "_slopes", loss_costs._slopes.__wrapped__)
+    monkeypatch.setattr(loss_costs, "_delta_steps", loss_costs._delta_steps.__wrapped__)
+    pairs = []
+    for run, cost in table.deltas:
+        others = replace(table, deltas=[row for row in table.deltas if row[0] is not run])
+        with monkeypatch.context() as patch:
+            patch.setattr(loss_costs, "measured", lambda others=others: others)
+            pairs.append((price(run), cost))
+    errors = [abs(predicted / cost - 1) for predicted, cost in pairs]
+    assert median(errors) <= 0.12
+    assert max(errors) <= 0.3
+    assert left_out_prices() == pairs
+
+
+def test_nine_of_ten_left_out_costs_lie_in_the_range_of_their_price():
+    ranges = [(price_range(predicted), cost) for predicted, cost in left_out_prices()]
+    assert 0.85 < fmean(lowest <= cost <= highest for (lowest, highest), cost in ranges) < 0.95
+
+
+def test_only_an_inexact_method_has_a_range_and_it_never_beats_exact_gradients():
+    assert worth_range(3.0, 1.0) == (3.0, 3.0)
+    for inexact in (1.001, 1.02, 1.5, 50.0):
+        lowest, highest = worth_range(8 / inexact, inexact)
+        assert lowest < 8 / inexact < highest <= 8 + 1e-9
+
+
+def test_every_cause_raises_the_price():
+    assert min(loss_costs._slopes()) > 0
+
+
+@pytest.mark.parametrize("all_weights", [False, True])
+def test_a_period_far_beyond_the_run_has_a_finite_price_at_which_no_group_gains(all_weights):
+    for members, steps, period in product((2, 256), (1, 1000), (10**4, 10**7)):
+        run = by_the_rule(all_weights=all_weights, members=members, steps=steps, period=period)
+        assert members < price(run) < inf
 
 
 def test_another_table_gives_other_prices(monkeypatch):

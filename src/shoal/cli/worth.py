@@ -106,7 +106,8 @@ def worth(
     assumed_data = model is not None and not data
     if as_json:
         inputs = {"uplink_bytes_per_s": uplink_bytes_per_s, "assumed_data": assumed_data}
-        echo(to_json({"kind": "prediction", "worth": prediction.worth, **asdict(prediction), **inputs}))
+        worths = {"worth": prediction.worth, "worth_range": prediction.worth_range}
+        echo(to_json({"kind": "prediction", **worths, **asdict(prediction), **inputs}))
     else:
         echo("\n".join(worth_lines(prediction, uplink=uplink, has_data=not assumed_data)))
 

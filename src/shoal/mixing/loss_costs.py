@@ -1,16 +1,17 @@
 """What the inexact methods of `adaptive` cost in loss, as the steps that make the progress of one exact step.
 
-Prices are interpolated in the measurements of `shoal.mixing.loss_table`. The logarithm of the price of streamed deltas
-is a sum of rising, piecewise linear curves, one for each cause in `_causes`. Their slopes are those that bring it
-nearest to the table. The price therefore passes between runs that disagree, and no lucky run can make a longer period
-or a larger group seem cheaper. Beyond the table, the last slopes continue.
+Summed gradients have the prices in `shoal.mixing.loss_table`. The logarithm of the price of streamed deltas is a sum of
+the six `_terms`, with the slopes that bring it nearest to that table. Each term rises with the size of the group or
+with its period, so no lucky run can make a larger group or a longer period seem cheaper.
+
+`price_range` tells how far a price can be trusted, from the errors on rows that were left out of the fit.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cache, lru_cache
-from math import exp, log, log2, sqrt
+from math import exp, log, log2, sqrt, sumprod
 from statistics import fmean, geometric_mean
 from typing import Any
 
@@ -23,15 +24,13 @@ from shoal.mixing.loss_table import DeltaRun, measured
 CODECS = {"none": 1.0} | {run.codec: cost for run, cost in measured().gradients if not run.late}
 LATE = fmean(cost / CODECS[run.codec] for run, cost in measured().gradients if run.late)
 """The further factor for gradients that are applied one step late."""
-MEMBER_KNOTS = (2, 4, 8, 16)
-PERIOD_KNOTS = (1, 4, 16)
-ROUND_KNOTS = (128, 32, 8, 4)
-"""The values from which on a curve may rise more steeply."""
-SHORT_STEPS = 64
 LONG_STEPS = 1024
-"""Between these lengths, the costs of a group's size and of its period may grow with the run."""
-SMOOTHING = 0.03
-"""The penalty on squared slopes, which shares a cost among causes that the table cannot tell apart."""
+STEEPEST_PRICE = 4.0
+"""No run has cost more. Beyond it, the price follows its tangent instead of growing exponentially."""
+COVERAGE = 0.9
+"""The share of the left-out rows whose costs lie in their `price_range`."""
+MOST_ERROR = 5
+"""The error of a nearly exact method's price is at most about so many times its excess over 1."""
 
 
 def steps_per_exact_step(
@@ -46,6 +45,27 @@ def steps_per_exact_step(
 def gradient_steps(codec: str, *, late: bool) -> float:
     """The price of summed gradients."""
     return CODECS.get(codec, 1.0) * (LATE if late else 1.0)
+
+
+def price_range(price: float) -> tuple[float, float]:
+    """The lowest and the highest cost that a run with this `price` is likely to have. An exact method has both at 1.
+
+    Codecs have too few rows to leave any out, so they get the range of streamed deltas with their price.
+    """
+    factor = min(_error_factor(), max(1.0, price) ** MOST_ERROR)
+    return max(1.0, price / factor), price * factor
+
+
+def worth_range(worth: float, price: float) -> tuple[float, float]:
+    """The lowest and the highest likely value of a `worth` that was computed with this `price`."""
+    lowest, highest = price_range(price)
+    return worth * price / highest, worth * price / lowest
+
+
+def left_out_prices() -> list[tuple[float, float]]:
+    """For each measured run of streamed deltas: its price by a fit to all the others, and its cost."""
+    rows = measured().deltas
+    return [(_price(run, _fit([*rows[:k], *rows[k + 1 :]])), cost) for k, (run, cost) in enumerate(rows)]
 
 
 def unmeasured(
@@ -78,7 +98,7 @@ def unmeasured(
 
 @lru_cache(maxsize=16384)
 def _delta_steps(period: int, momentum: float, members: float, steps: float, stride: float, all_weights: bool) -> float:
-    """A single member is charged as two are, and a run that is shorter than one round as if it waited for its end."""
+    """A single member is charged as two are."""
     run = DeltaRun(
         all_weights=all_weights,
         members=max(2.0, members),
@@ -87,7 +107,13 @@ def _delta_steps(period: int, momentum: float, members: float, steps: float, str
         momentum=momentum,
         stride=stride,
     )
-    return _batch_steps(run) * exp(_slopes() @ _causes(run)) * max(1.0, 1 / _delayed_rounds(run))
+    return _price(run, _slopes())
+
+
+def _price(run: DeltaRun, slopes: Sequence[float]) -> float:
+    exponent = sumprod(slopes, _terms(run))
+    bounded = min(exponent, log(STEEPEST_PRICE))
+    return _batch_steps(run) * exp(bounded) * (1 + exponent - bounded)
 
 
 def _batch_steps(run: DeltaRun) -> float:
@@ -106,45 +132,40 @@ def _critical_stride_of_one_step(all_weights: bool) -> float:
     return geometric_mean(((run.stride - 1) / (cost - 1) - 1) / sqrt(run.steps) for run, cost in rows)
 
 
-def _causes(run: DeltaRun) -> list[float]:
-    """How many doublings `run` is past each knot. Adapters and all weights have their own slopes for the size of the
-    group and its period, and share those for few rounds and for too little momentum."""
-    sizes = [_doublings(run.members / knot) for knot in MEMBER_KNOTS]
-    size = sqrt(sizes[0])
-    periods = [_doublings(run.period / knot) for knot in PERIOD_KNOTS]
-    length = min(1.0, _doublings(run.steps / SHORT_STEPS) / log2(LONG_STEPS / SHORT_STEPS))
-    in_long_runs = [1.0, *sizes, *periods, *(size * each for each in periods)]
-    own = [*sizes, *(length * each for each in in_long_runs)]
-    unused = [0.0] * len(own)
-    lags = [_doublings(knot / _delayed_rounds(run)) for knot in ROUND_KNOTS]
-    group_lags = [weight * each for weight in (sqrt(sizes[1]), length * size) for each in lags]
-    shared = [*lags, *group_lags, sizes[0] * _missing_momentum(run)]
-    return [*own, *unused, *shared] if run.all_weights else [*unused, *own, *shared]
-
-
-def _delayed_rounds(run: DeltaRun) -> float:
-    """The run's length, in units of a period and the steps for which a delta and its update are under way."""
-    return run.steps / run.stride / (run.period + 2 * OVERLAP)
+def _terms(run: DeltaRun) -> list[float]:
+    """The causes of a cost in loss. The size of the group counts in doublings."""
+    size = log2(run.members)
+    delayed_rounds = run.steps / run.stride / (run.period + 2 * OVERLAP)
+    return [
+        size,  # each member steps with the gradient of fewer samples
+        1 / run.rounds,  # about one round is lost, which matters in a short run
+        sqrt(max(0.0, size - 2)) / delayed_rounds,  # more than four members lose further rounds, with their transfers
+        size * run.period,  # the members drift apart during a period
+        size * run.period * run.all_weights,  # and more so with all weights than with an adapter
+        (size - 1) * _missing_momentum(run),  # the mean step of more than two is too short
+    ]
 
 
 def _missing_momentum(run: DeltaRun) -> float:
     """The doublings by which the outer step is shorter than under the group rule."""
     wanted = outer_momentum(members=round(run.members), period=run.period, rounds=run.rounds)
-    return _doublings((1 - run.momentum) / (1 - wanted))
+    return log2(max(1.0, (1 - run.momentum) / (1 - wanted)))
 
 
-def _doublings(ratio: float) -> float:
-    return log2(max(1.0, ratio))
+def _fit(rows: Sequence[tuple[DeltaRun, float]]) -> list[float]:
+    """The slopes of the `_terms`, by least squares."""
+    terms = [_terms(run) for run, _ in rows]
+    exponents = [log(cost / _batch_steps(run)) for run, cost in rows]
+    return np.linalg.lstsq(terms, exponents)[0].tolist()
 
 
 @cache
-def _slopes() -> np.ndarray[Any, np.dtype[np.floating[Any]]]:
-    """Least squares over the table. The cause with the most negative slope is left out, until there is none."""
-    rows = measured().deltas
-    causes = np.array([_causes(run) for run, _ in rows])
-    costs = np.array([log(cost / _batch_steps(run)) for run, cost in rows])
-    while True:
-        slopes = np.linalg.solve(causes.T @ causes + SMOOTHING * np.eye(causes.shape[1]), causes.T @ costs)
-        if slopes.min() >= 0:
-            return slopes
-        causes[:, slopes.argmin()] = 0.0
+def _slopes() -> list[float]:
+    return _fit(measured().deltas)
+
+
+@cache
+def _error_factor() -> float:
+    """The factor within which `COVERAGE` of the left-out rows are priced."""
+    factors = [max(cost / price, price / cost) for price, cost in left_out_prices()]
+    return float(np.quantile(factors, COVERAGE, method="higher"))

@@ -57,7 +57,7 @@ def test_fast_links_get_plain_all_reduce(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("bandwidth", "expected"),
-    [("10 Mbps", Gradients("int8", late=True)), ("2 Mbps", Deltas(4)), ("0.2 Mbps", Deltas(6))],
+    [("10 Mbps", Gradients("int8", late=True)), ("2 Mbps", Deltas(1)), ("0.2 Mbps", Deltas(6))],
 )
 def test_slow_links_get_late_sums_or_local_steps_only_if_allowed_and_if_they_fit(
     tmp_path: Path, bandwidth: str, expected: Method

@@ -41,6 +41,7 @@ NARROW = flat(3, latency=1e-3, bandwidth=1e3, flops=1e5)
 EXACT = ('mixing={name="adaptive", codec="none", late=false}', "run.log_every=1")
 """On `NARROW` links this keeps the friends on standby."""
 POOL = ('plan={name="even", execution="modules", layers=["embed", "blocks.*", "norm", "head"]}', "batch.size=4")
+PRICE = "shoal.mixing.prices.Deltas.steps_per_exact_step"
 ARRIVAL_S = 0.5
 LAG = Strain(links=frozenset(permutations(CLUSTER.peers, 2)), at=3.0, seconds=2.0, latency=0.45)
 """A step is overdue, so the members test their links and measure them again."""
@@ -51,11 +52,12 @@ def forms() -> dict[str, list[str]]:
     known_keys = [{name for name, _ in records.fields(kind)} for kind in records.classes().values()]
     found = defaultdict[str, set[str]](set)
     with mock.patch.object(world, "Transfer", wraps=world.Transfer) as transfers:
-        for overrides in REPLICAS.values():
-            _train(overrides, is_pool=False)
-        _train(REPLICAS["deltas"], LAG, is_pool=False)
-        with mock.patch("shoal.mixing.prices.steps_per_exact_step", return_value=1.0):
-            _train(REPLICAS["deltas"], is_pool=False)  # at its price, so short a run has one worker and spares
+        _train(REPLICAS["gradients"], is_pool=False)
+        with mock.patch(PRICE, return_value=2.0):  # one worker, and spares
+            _train(REPLICAS["deltas"], is_pool=False)
+            _train(REPLICAS["deltas"], LAG, is_pool=False)
+        with mock.patch(PRICE, return_value=1.0):  # all work
+            _train(REPLICAS["deltas"], is_pool=False)
         _train(EXACT, is_pool=False, cluster=NARROW)
         _train(POOL, is_pool=True, index=Index.synthetic(blocks=2, shards=2, windows=40, sequence=4))
     for call in transfers.call_args_list:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import replace
 from itertools import permutations
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -18,6 +20,7 @@ from runtime.elastic.test_night import KEEP_S, MIDWAY_S, STEPS, D, MakeJob, note
 from runtime.elastic.test_returns import steps_of
 from runtime.worker.test_own_trouble import A, B, C
 from shoal.core.world import Members, Payload, Peer, Tag, World
+from shoal.mixing.loss_costs import steps_per_exact_step
 from shoal.runtime.worlds.membership.peer_view import PeerView
 from shoal.runtime.worlds.membership.voting import CUT_S
 from shoal.runtime.worlds.process_peers import HEARTBEATS
@@ -98,8 +101,16 @@ def test_a_slow_path_is_named_without_waiting_for_the_bursts_that_test_it() -> N
     assert named_at < strain.at + 30.0
 
 
-def test_a_transfer_over_a_path_that_is_not_known_to_be_slow_is_given_up(tmp_path: Path) -> None:
-    """All would wait ten minutes for it."""
+def test_a_transfer_over_a_path_that_is_not_known_to_be_slow_is_given_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All would wait ten minutes for it. The schedule needs a pair that sums gradients until the others return."""
+
+    def price(options: Mapping[str, Any], *, members: float, **settings: Any) -> float:
+        is_streaming_pair = options.get("period") and members <= 2
+        return steps_per_exact_step(options, members=members, **settings) * (2 if is_streaming_pair else 1)
+
+    monkeypatch.setattr("shoal.mixing.prices.steps_per_exact_step", price)
     played = play(draw(95030), tmp_path)
     (stalled,) = played.events_of("link-stalled")
     assert stalled.at < played.schedule.of_kind("relaunch")[0].at + 60.0

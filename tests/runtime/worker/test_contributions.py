@@ -101,6 +101,13 @@ def test_the_speed_up_counts_only_useful_work(tmp_path: Path, reports: list[Repo
     assert summary_of(tmp_path, *reports).speed_up == pytest.approx(speed_up)
 
 
+def test_lost_progress_makes_the_speed_up_a_range(tmp_path: Path) -> None:
+    summary = summary_of(tmp_path, report(1, ALONE), report(4, TOGETHER, progress=0.5), done(4, 10.0))
+    lowest, highest = summary.speed_up_range
+    assert 1.5 < lowest < summary.speed_up < highest < 4.0
+    assert any(f"about {lowest:.2f} to {highest:.2f} times as fast" in line for line in summary.lines())
+
+
 def test_the_summary_says_when_its_speed_up_is_extrapolated(tmp_path: Path) -> None:
     large = report(1, TOGETHER, unmeasured=["more than 32 members"])
     summary = summary_of(tmp_path, large, report(2, TOGETHER), done(2, 44.0))

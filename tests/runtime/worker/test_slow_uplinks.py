@@ -14,7 +14,7 @@ from shoal.core.loading import digest_of
 from shoal.core.world import Link
 from shoal.mixing._deltas import StreamedDeltas
 from shoal.mixing.agreed import AGREED
-from shoal.mixing.loss_costs import SHORT_STEPS, steps_per_exact_step
+from shoal.mixing.loss_costs import steps_per_exact_step
 from shoal.planners import planning
 from shoal.runtime.elastic.replicas.layout import LEFT_OUT
 from shoal.runtime.worlds.membership.roster import Roster
@@ -28,6 +28,7 @@ pytestmark = pytest.mark.system
 A, B, C = "p0000", "p0001", "p0002"
 WIDER = "model.args.width=256"
 PARAMETERS = 983_296
+SHORT_STEPS = 64
 STEP_S = 0.83
 """Timing simulations have about the proportions of an RTX 4090 with an 8B model, whose uplink carries 0.2 bits."""
 

@@ -21,6 +21,7 @@ from shoal.job.tables import Compression
 from shoal.mixing.cut_costs import cut_steps, unmeasured_codecs
 from shoal.mixing.group_links import Sizes
 from shoal.mixing.job_prices import trains_all_weights
+from shoal.mixing.loss_costs import worth_range
 from shoal.runtime.elastic.decision import Decision, Role, decide
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.replicas.assignment import Assignment
@@ -67,6 +68,7 @@ class Worth:
         alone_s: None if the host cannot train alone.
         together_s: None if the members cannot train together either.
         step_s: the time of one of their steps, whatever its progress and however many of the job's it covers.
+        steps_per_exact_step: the price in loss that `together_s` includes.
         roles: of the members that can take part.
         method: how they train together.
         unmeasured: the respects in which `together_s` is extrapolated from the measured costs in loss.
@@ -74,6 +76,7 @@ class Worth:
         corpus_bytes: the tokens that the run trains on, if members get only their own shards.
         with_more: the size of a group with further cards like the last → its worth, up to the size beyond which one
             more friend does not help. None if that was not predicted.
+        with_more_ranges: the same sizes → their `worth_range`.
         unmeasured_with_more: the further respects in which those are extrapolated.
         in_nf4: the same with quantised weights, if the host takes exact ones that a friend's card cannot hold.
     """
@@ -86,18 +89,25 @@ class Worth:
     alone_s: float | None
     together_s: float | None
     step_s: float | None = None
+    steps_per_exact_step: float = 1.0
     roles: Mapping[Peer, Role] = field(default_factory=dict[Peer, Role])
     method: str
     unmeasured: Sequence[str] = ()
     sent_bytes: float | None = None
     corpus_bytes: int | None = None
     with_more: Mapping[int, float] | None = None
+    with_more_ranges: Mapping[int, tuple[float, float]] | None = None
     unmeasured_with_more: Sequence[str] = ()
     in_nf4: Worth | None = None
 
     @property
     def worth(self) -> float | None:
         return None if self.alone_s is None or self.together_s is None else self.alone_s / self.together_s
+
+    @property
+    def worth_range(self) -> tuple[float, float] | None:
+        """The lowest and the highest likely `worth`. Only the cost in loss is taken to be uncertain."""
+        return None if self.worth is None else worth_range(self.worth, self.steps_per_exact_step)
 
 
 class Homes:
@@ -202,6 +212,7 @@ def _with_more(group: Homes, cards: Sequence[Card], given: Worth) -> Worth:
     """Adds `Worth.with_more`. The group is doubled for as long as that helps; cards that stay idle do not count."""
     card = cards[-1]
     worths: dict[int, float] = {}
+    ranges: dict[int, tuple[float, float]] = {}
     unmeasured: list[str] = []
     size = len(cards)
     best = given.worth or 0.0
@@ -212,9 +223,11 @@ def _with_more(group: Homes, cards: Sequence[Card], given: Worth) -> Worth:
             break
         best = larger.worth
         working = sum(each.card == card.name and larger.roles.get(each.name) is Role.WORKER for each in larger.members)
-        worths[len(cards) + max(1, working - cards.count(card))] = best
+        members = len(cards) + max(1, working - cards.count(card))
+        worths[members] = best
+        ranges[members] = worth_range(best, larger.steps_per_exact_step)
         unmeasured = [each for each in larger.unmeasured if each not in given.unmeasured]
-    return replace(given, with_more=worths, unmeasured_with_more=unmeasured)
+    return replace(given, with_more=worths, with_more_ranges=ranges, unmeasured_with_more=unmeasured)
 
 
 def _stored_as(job: Job, frozen: str) -> Job:
@@ -251,6 +264,7 @@ def _as_pool(prediction: Worth, job: Job, cluster: Cluster) -> Worth:
         prediction,
         together_s=step_s * cut_steps(plan),
         step_s=step_s,
+        steps_per_exact_step=cut_steps(plan),
         roles=decision.roles,
         method=method,
         unmeasured=unmeasured_codecs(plan),
@@ -289,6 +303,7 @@ def _as_replicas(prediction: Worth, replicas: Mapping[Peer, Arrangement], cluste
         alone_s=alone.order.choice.cost_s,
         together_s=together.order.choice.cost_s,
         step_s=together.order.choice.step_s,
+        steps_per_exact_step=1 / choice.progress,
         roles=together.roles,
         method=together.reason or "the host trains alone",
         unmeasured=choice.unmeasured(steps=prediction.steps, all_weights=trains_all_weights(hosted.job)),

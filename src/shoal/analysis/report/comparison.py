@@ -7,11 +7,13 @@ from dataclasses import asdict, dataclass
 from itertools import pairwise
 from typing import Any
 
+from shoal.analysis.report.speed_up import range_text
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.job import Job
 from shoal.mixing.explanation import description
 from shoal.mixing.job_prices import steps_of
+from shoal.mixing.loss_costs import worth_range
 from shoal.planners.joint import Comparison
 from shoal.utils import text
 from shoal.utils.units import show_bandwidth
@@ -23,7 +25,8 @@ HEADS = ("plan", "devices", "replicas", "step", "steps to equal loss", "speed-up
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Row:
-    """`steps` make the progress of one exact step. `speed_up` is at equal loss, over the last row."""
+    """`steps` make the progress of one exact step. `speed_up` is at equal loss, over the last row, and is likely
+    to lie in `speed_up_range`."""
 
     name: str
     devices: int
@@ -31,6 +34,7 @@ class _Row:
     step_s: float
     steps: float
     speed_up: float
+    speed_up_range: tuple[float, float]
     method: str
 
 
@@ -43,7 +47,7 @@ def comparison_lines(comparison: Comparison, job: Job, cluster: Cluster, plan: P
             str(row.replicas),
             text.clock(row.step_s),
             f"{row.steps:.2f} x",
-            f"{row.speed_up:.2f}",
+            range_text(row.speed_up_range),
             row.method,
         )
         for row in _rows(comparison, job, plan)
@@ -66,18 +70,23 @@ def _rows(comparison: Comparison, job: Job, plan: Plan) -> list[_Row]:
     rivals = {"best exact plan": comparison.exact, "best single device": comparison.alone}
     plans = {"chosen": (job, plan)} | {name: (each.job, each.plan) for name, each in rivals.items() if each is not None}
     *_, last = plans.values()
-    return [
-        _Row(
+    rows = []
+    for name, (its_job, its_plan) in plans.items():
+        steps = steps_of(its_job, its_plan)
+        relative_steps = steps / steps_of(*last)
+        speed_up = _step_s(last[1]) / _step_s(its_plan) / relative_steps
+        row = _Row(
             name=name,
             devices=len(its_plan.peers),
             replicas=len(its_plan.routes),
             step_s=_step_s(its_plan),
-            steps=steps_of(its_job, its_plan),
-            speed_up=_step_s(last[1]) * steps_of(*last) / (_step_s(its_plan) * steps_of(its_job, its_plan)),
+            steps=steps,
+            speed_up=speed_up,
+            speed_up_range=worth_range(speed_up, relative_steps),
             method=description(its_job, its_plan),
         )
-        for name, (its_job, its_plan) in plans.items()
-    ]
+        rows.append(row)
+    return rows
 
 
 def _step_s(plan: Plan) -> float:

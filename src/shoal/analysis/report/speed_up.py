@@ -8,10 +8,12 @@ counts only against the run, and so do steps that are repeated after a rollback.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any
+
+from shoal.mixing.loss_costs import worth_range
 
 
 @dataclass(slots=True)
@@ -83,6 +85,10 @@ class SpeedUp:
         progress = self._exact_steps / self._steps
         return progress * flops / flops_per_s / seconds
 
+    def range_of(self, speed_up: float) -> tuple[float, float]:
+        """The lowest and the highest likely value of a result of `over`, whose progress is only an estimate."""
+        return worth_range(speed_up, self._steps / self._exact_steps)
+
     def _flops_per_s(self) -> float | None:
         """Traffic and smaller batches slow a worker, so its speed without help counts if that is higher. A worker that
         has never computed is taken for an average one of this machine."""
@@ -94,8 +100,13 @@ class SpeedUp:
         return fmean(speeds.values()) * len(self.machine) if speeds else None
 
 
-def speed_up_text(speed_up: float) -> str:
-    return f"about {speed_up:.2f} times as fast as this machine alone, counting all waits and lost progress"
+def range_text(bounds: Iterable[float], show: Callable[[float], str] = "{:.2f}".format) -> str:
+    """Such as "1.52 to 1.87"; a single figure if the bounds look equal."""
+    return " to ".join(dict.fromkeys(map(show, bounds)))
+
+
+def speed_up_text(bounds: Iterable[float]) -> str:
+    return f"about {range_text(bounds)} times as fast as this machine alone, counting all waits and lost progress"
 
 
 def unmeasured_text(respects: Sequence[str]) -> str:

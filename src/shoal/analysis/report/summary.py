@@ -62,6 +62,7 @@ class Summary:
         left_out: the elastic run has finished without sending its model to this machine.
         work_shares: member of an elastic run → its fraction of the computation that is in the model.
         speed_up: of an elastic run over this machine alone; see `shoal.analysis.report.speed_up`.
+        speed_up_range: its lowest and highest likely value, which are equal with exact gradients.
         unmeasured: the respects in which `speed_up` is extrapolated from the measured costs in loss.
         lowest: the lowest held-out loss, unless the last evaluation had it.
         best_checkpoint: of that step, if it was kept.
@@ -111,6 +112,7 @@ class Summary:
     missing: Sequence[str] = field(default_factory=list)
     work_shares: Mapping[str, float] = field(default_factory=dict)
     speed_up: float | None = None
+    speed_up_range: Sequence[float] | None = None
     unmeasured: Sequence[str] = field(default_factory=list)
     lowest: Lowest | None = None
     best_checkpoint: str | None = None
@@ -262,7 +264,7 @@ class Summary:
     def _work(self) -> list[tuple[str, str]]:
         rows = [("work", shares_text(self.work_shares, self.digests))] if self.work_shares else []
         if self.speed_up is not None:
-            rows.append(("speed-up", speed_up_text(self.speed_up)))
+            rows.append(("speed-up", speed_up_text(self.speed_up_range or [self.speed_up])))
             if self.unmeasured:
                 rows.append(("", unmeasured_text(self.unmeasured)))
         return rows
@@ -357,6 +359,7 @@ def summarize(
         "after": progress.held_out_metrics if progress.held_out_step else {},
         "training": progress.metrics,
     }
+    speed_up = progress.speed_up.over(seconds - progress.serving_s, step=step)
     return Summary(
         name=name,
         folder=str(folder.root),
@@ -409,7 +412,8 @@ def summarize(
         lowest=lowest,
         task_metrics={label: values for label, values in task_metrics.items() if values},
         best_checkpoint=best_checkpoint,
-        speed_up=progress.speed_up.over(seconds - progress.serving_s, step=step),
+        speed_up=speed_up,
+        speed_up_range=None if speed_up is None else [*progress.speed_up.range_of(speed_up)],
         unmeasured=progress.speed_up.unmeasured,
         again=max([progress.again, *(e.again for e in ends)]),
         twice=max([progress.twice, *(e.twice for e in ends)]),

@@ -6,9 +6,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 
 from shoal.analysis.predict.worth import Member, Worth
-from shoal.analysis.report.speed_up import unmeasured_text
+from shoal.analysis.report.speed_up import range_text, unmeasured_text
 from shoal.cluster.cards import LAUNCH_S, MAIN_BYTES, MOST_CARDS
 from shoal.cluster.cluster import OTHER_BELOW
+from shoal.mixing.loss_costs import price_range, worth_range
 from shoal.runtime.elastic.decision import Role
 from shoal.runtime.preparation.holding import QUANTISED
 from shoal.utils.text import clock, plural, size
@@ -30,8 +31,8 @@ def worth_lines(prediction: Worth, *, uplink: str, has_data: bool) -> list[str]:
     if prediction.unmeasured:
         rows.append(("", unmeasured_text(prediction.unmeasured)))
     rows += _traffic_rows(prediction)
-    if prediction.with_more is not None and len(prediction.members) < MOST_CARDS:
-        rows.append(("with more", _more_text(prediction.members[-1].card, prediction.with_more)))
+    if prediction.with_more_ranges is not None and len(prediction.members) < MOST_CARDS:
+        rows.append(("with more", _more_text(prediction.members[-1].card, prediction.with_more_ranges)))
         if prediction.unmeasured_with_more:
             rows.append(("", unmeasured_text(prediction.unmeasured_with_more)))
     if prediction.in_nf4 is not None:
@@ -61,10 +62,10 @@ def _traffic_rows(prediction: Worth) -> Iterator[tuple[str, str]]:
         yield "", f"unless the corpus is on the Hub, {shards}"
 
 
-def _more_text(card: str, worths: Mapping[int, float]) -> str:
+def _more_text(card: str, worths: Mapping[int, tuple[float, float]]) -> str:
     if not worths:
         return f"one more {card} would not help"
-    sizes = ", ".join(f"{size} members {worth:.2f}" for size, worth in worths.items())
+    sizes = ", ".join(f"{size} members {range_text(bounds)}" for size, bounds in worths.items())
     most = max(worths)
     limit = f"one more friend stops helping at {most}" if most < MOST_CARDS else "larger groups were not predicted"
     return f"{card}s: {sizes}; {limit}"
@@ -83,16 +84,24 @@ def _nf4_text(exact: Worth, quantised: Worth) -> str:
         return f"{QUANTISED} allows no run"
     able = [member for member in quantised.members[1:] if member.step_s is not None]
     held = f"the model fits {len(able)} of {plural(len(quantised.members) - 1, 'friend')}"
-    together = clock(quantised.steps * quantised.together_s)
-    speed_up = f"{exact.alone_s / quantised.together_s:.2f} times as fast as the host alone with exact weights"
+    together = _together_text(quantised, quantised.together_s)
+    bounds = worth_range(exact.alone_s / quantised.together_s, quantised.steps_per_exact_step)
+    speed_up = f"{range_text(bounds)} times as fast as the host alone with exact weights"
     return f"with {QUANTISED}, {held}: {together}, {speed_up}, at a slightly higher loss"
 
 
 def _worth_text(prediction: Worth) -> str:
     if prediction.together_s is None:
         return 'no run is possible; add a card, or try --set model.adapt.frozen="nf4" or a smaller model'
-    together = clock(prediction.steps * prediction.together_s)
+    together = _together_text(prediction, prediction.together_s)
     if prediction.alone_s is None:
         return f"the host needs these friends to train at all, and the steps take {together}"
     alone = clock(prediction.steps * prediction.alone_s)
-    return f"{prediction.worth:.2f} times as fast as the host alone, at equal loss: {together} instead of {alone}"
+    bounds = worth_range(prediction.alone_s / prediction.together_s, prediction.steps_per_exact_step)
+    return f"{range_text(bounds)} times as fast as the host alone, at equal loss: {together} instead of {alone}"
+
+
+def _together_text(prediction: Worth, together_s: float) -> str:
+    """The likely times in which the members reach the loss of the job's exact steps."""
+    price = prediction.steps_per_exact_step
+    return range_text((prediction.steps * together_s * each / price for each in price_range(price)), clock)
