@@ -71,14 +71,14 @@ def compare(job: Job, cluster: Cluster, plan: Plan) -> list[tuple[float, Policy,
         plan = search.plan_of(policy)
         if (key := (plan.blocks, str(plan.sync))) not in known:
             known[key] = step_time(policy.job(job), cluster, plan, "rehearsal").step_s
-        return search.ranked_s(policy, known[key])
+        return search.ranked(policy, known[key], {})
 
     found = []
     for lossy in (False, True):
         chosen = search.best(lossy=lossy)
         best = Policy(chosen.method, SIZES[1])
         for single in (Policy(method, size) for method in search.methods(lossy=lossy) for size in SIZES):
-            if search.bound_s(single) < cost_s(best) and cost_s(single) < cost_s(best):
+            if search.bound(single) < cost_s(best) and cost_s(single) < cost_s(best):
                 best = single
         found.append((cost_s(chosen) / cost_s(best), chosen, best))
     return found

@@ -266,8 +266,8 @@ def test_a_plan_chooses_the_mixing_that_is_left_open(shoal: Shoal, job: str, tmp
     out = tmp_path / "plan.json"
     ran = shoal("plan", job, "--workers", "2", "--set", "mixing.name=auto", "--out", str(out))
     assert ran.status == 0, ran.err
-    chosen = Plan.from_json(out.read_text()).sync[0].mixing
-    assert chosen in ("all-reduce", "gossip") and f"mixing: {chosen}" in ran.out
+    assert 'mixing.policy = "fastest": ' in ran.out and Plan.from_json(out.read_text()).sync
+    assert ran.out == shoal("plan", job, "--workers", "2", "--set", "mixing.policy=fastest", "--out", str(out)).out
 
 
 FAR = """
@@ -314,15 +314,6 @@ def test_a_run_says_if_one_machine_would_finish_it_much_sooner(
     assert ran.status == 0, ran.err
     said = " ".join([ran.out, ran.err, *(str(each.message) for each in recwarn)])
     assert warning in said if warning else "one machine" not in said
-
-
-def test_a_plan_that_chose_gossip_says_what_else_to_try(shoal: Shoal, job: str) -> None:
-    cluster = Path(job).parent / "far.toml"
-    cluster.write_text(FAR.format(latency="20 ms", bandwidth="1 Mbps"))
-    ran = shoal("plan", job, "--cluster", cluster, "--set", 'mixing={name="auto"}')
-    assert "mixing: gossip" in ran.out and "from all-reduce to gossip" in ran.out, ran.out
-    ran = shoal("plan", job, "--cluster", cluster, "--set", 'mixing={name="gossip", topology="ring"}')
-    assert "mixing: gossip" in ran.out and "from all-reduce to gossip" not in ran.out, ran.out
 
 
 def test_the_best_blocks_are_found_and_written_down(shoal: Shoal, job: str, tmp_path: Path) -> None:

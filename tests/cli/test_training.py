@@ -121,14 +121,6 @@ def test_who_goes_from_all_reduce_to_gossip_is_told_what_else_to_try(shoal: Shoa
     assert "optimizer.betas = " in told.err and "optimizer.lr = " not in told.err
     again = shoal("simulate", tiny_job, "--resume", "--steps", 4, *gossip, "--set", "optimizer.lr=2e-3")
     assert (again.status, again.err) == (0, "")
-    Path("far.toml").write_text(
-        'defaults.within_island = { latency = "50 ms", bandwidth = "10 Mbps" }\n'
-        'device = [{ name = "w", count = 4, speed = "10 GFLOP/s", memory = "1 GiB" }]\n'
-    )
-    far = ("simulate", tiny_job, "--timing", "--cluster", "far.toml", "--set", 'mixing={name="auto", topology="ring"}')
-    told = shoal(*far)
-    assert "gossip on ring" in told.out and all(f"keep {key}" in told.err for key in ("batch.size", "optimizer.lr"))
-    assert "resume with --set" not in told.err and shoal(*far, "--json").err == ""
 
 
 def test_rehearsal_resumes_and_replays(shoal: Shoal, tiny_job: Path) -> None:

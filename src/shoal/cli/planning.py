@@ -101,7 +101,7 @@ def plan(
         if made.usual_s is not None:
             lines += [bucket_line(made.plan, made.usual_s)]
         lines += made.notes
-        lines += remarks(made.before, made.job, made.cluster, made.plan)
+        lines += remarks(made.job, made.cluster, made.plan)
         if made.comparison is not None:
             lines += comparison_lines(made.comparison, made.job, made.cluster, made.plan)
         inputs = constants(made.plan, made.cluster) if explain else ()

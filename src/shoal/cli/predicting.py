@@ -132,7 +132,7 @@ def predict(
     """
     from shoal.analysis.predict import LIGHTER, Forecasts, Wanted, crossover, forecasts_of
     from shoal.analysis.predict.choices import Choice
-    from shoal.analysis.predict.forecast import dollars_of, no_prices
+    from shoal.analysis.predict.dollars import dollars_of, no_prices
     from shoal.analysis.predict.shortlist import shortlist
     from shoal.analysis.report.predicting import crossover_lines, forecast_lines
     from shoal.analysis.report.shortlist import SWEEP, shortlist_lines

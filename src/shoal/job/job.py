@@ -137,7 +137,7 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
         if self.plan.name != "data-parallel":
             problem = "it may send activations of private data to other members, who could reconstruct the records"
             raise WrongValueError(problem, 'write "data-parallel"', key="plan.name")
-        if self.mixing.name == AUTO or self.mixing.group:
+        if self.mixing.undecided or self.mixing.group:
             problem = "with private data, all parameters are synchronised by one federated algorithm"
             raise WrongValueError(problem, "leave it out", key="mixing.group" if self.mixing.group else "mixing.name")
         return self
@@ -149,18 +149,10 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
         return self
 
     @model_validator(mode="after")
-    def _auto_fits(self) -> Job:
-        if self.mixing.name != AUTO:
-            if self.plan.objective != "time":
-                raise WrongValueError(
-                    'only used with mixing.name = "auto"', "set that, or leave this key out", key="plan.objective"
-                )
-            return self
-        if self.plan.name != "data-parallel":
-            hint = 'write one of `shoal list mixing`, or plan.name = "data-parallel"'
-            raise WrongValueError(f'the planner {self.plan.name} does not support "auto"', hint, key="mixing.name")
-        for key in self.mixing.extra:
-            raise WrongValueError('"auto" takes no options', "name the algorithm in mixing.name", key=f"mixing.{key}")
+    def _objective_is_used(self) -> Job:
+        if self.plan.objective != "time" and (self.mixing.policy is None or self.plan.name != "data-parallel"):
+            problem = 'only used with mixing.policy and plan.name = "data-parallel"'
+            raise WrongValueError(problem, "set those, or leave this key out", key="plan.objective")
         return self
 
     def __eq__(self, other: object) -> bool:
@@ -302,7 +294,7 @@ def validate_options(job: Job) -> dict[str, BaseModel]:
         ("compress", ("compress",), job.compress.chosen),
         ("topology", ("mixing", "topology"), job.mixing.topology),
     ):
-        if chosen is None or (seam in ("mixing", "memory", "compress") and registry.split(chosen)[0] == AUTO):
+        if chosen is None or (seam in ("memory", "compress") and registry.split(chosen)[0] == AUTO):
             continue
         name, _ = registry.split(chosen)
         wrong = _name_problems(job, seam, ".".join(at if isinstance(chosen, str) else (*at, "name")), name)

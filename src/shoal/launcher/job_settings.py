@@ -48,7 +48,7 @@ def settled(job: Job, cluster: Cluster, *, tell: Tell) -> Job:
     """Resolve a policy and the "auto" settings with `shoal.analysis.predict.settle`, imported only if needed."""
     from shoal.job import AUTO
 
-    if AUTO not in (job.mixing.name, job.mixing.bucket, job.plan.fuse) and not job.mixing.undecided:
+    if AUTO not in (job.mixing.bucket, job.plan.fuse) and not job.mixing.undecided:
         return job
     from shoal.analysis.predict import settle
 

@@ -13,7 +13,7 @@ from analysis.predict import made
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.analysis.predict import crossover, forecast, forecasts_of, settle
-from shoal.analysis.predict.choices import AUTOMATIC, Choice, Wanted, choices, plan_of
+from shoal.analysis.predict.choices import EVERY_STEP, Choice, Wanted, choices, plan_of
 from shoal.analysis.predict.crossover import relinked
 from shoal.analysis.predict.step import formula_of
 from shoal.core.plan import Sync
@@ -73,7 +73,7 @@ def test_dollars_are_rent_and_traffic(tmp_path: Path, on: clusters.Cluster) -> N
     """2 $/h of a host, 2 × 0.5 and 2 × 1 $/h of devices; 0.1 $/GB of what crosses between islands."""
     plan = made.plan(on, (300_000,) * 3, **PLANNED)
     found = forecasts_of(made.job(tmp_path), on, plan, rehearse=False)
-    assert {each.choice.mixing for each in found.all} == {*AUTOMATIC, "none"}
+    assert {each.choice.mixing for each in found.all} == {*EVERY_STEP, "none"}
     for each in found.all:
         assert each.formula is not None and each.dollars is not None
         crossing = sum(n for (a, b), n in each.formula.link_bytes.items() if a[0] != b[0])
@@ -134,7 +134,7 @@ def test_dollars_without_prices_are_refused(tmp_path: Path) -> None:
 
 
 def test_a_named_topology_is_the_only_one_looked_at(tmp_path: Path, on: clusters.Cluster) -> None:
-    job = made.job(tmp_path, 'mixing={name="auto", topology="ring"}')
+    job = made.job(tmp_path, 'mixing={name="gossip", topology="ring"}')
     assert {each.shape_name for each in choices(job)} == {None, "ring"}
 
 
@@ -158,7 +158,7 @@ def test_fewer_bytes_are_predicted_for_codecs(tmp_path: Path, on: clusters.Clust
     wanted = Wanted(mixings=["gossip"], topologies=["ring"], codecs=["none", "int8", "top-k/0.01"])
     found = forecasts_of(made.job(tmp_path), on, plan, wanted=wanted)
     whole, coded = found.all
-    assert whole.choice.automatic and not coded.choice.automatic and coded.formula is None
+    assert whole.choice.is_every_step and not coded.choice.is_every_step and coded.formula is None
     assert 0.25 < coded.sent_bytes / whole.sent_bytes < 0.27 and coded.step_s < whole.step_s
     assert "top-k/0.01" in found.refused["gossip on ring in top-k/0.01"]
 
@@ -220,10 +220,9 @@ def test_an_open_choice_is_settled_and_the_rest_of_the_job_stays(tmp_path: Path)
         """
     )
     job = jobs.load(tmp_path / "job.toml")
-    told: list[tuple[int, int, str]] = []
-    settled = settle(job, made.cluster("lan", 2, 3), progress=lambda *all_: told.append(all_))
-    assert [done for done, *_ in told] == list(range(len(told))) and {total for _, total, _ in told} == {len(told)}
-    assert settled.mixing.name in ("all-reduce", "gossip") and settled.mixing.bucket == 1024**2
+    assert job == jobs.load(tmp_path / "job.toml", ['mixing={policy="fastest", bucket="1 MiB"}'])
+    settled = settle(job, made.cluster("lan", 2, 3))
+    assert settled.mixing.reason and settled.mixing.bucket == 1024**2
     assert settled.model_copy(update={"mixing": job.mixing}) == job
     assert settle(settled, made.cluster("lan", 2, 3)) is settled
     dear = jobs.load(tmp_path / "job.toml", ["plan.objective=dollars"])
@@ -234,17 +233,14 @@ def test_an_open_choice_is_settled_and_the_rest_of_the_job_stays(tmp_path: Path)
 @pytest.mark.parametrize(
     ("override", "told"),
     [
-        ('plan={name="even"}', "mixing.name"),
-        ('mixing={name="auto", colour="red"}', "mixing.colour"),
-        ('mixing={name="all-reduce"}', None),
+        ("plan.name=even", "plan.objective"),
+        ("mixing.name=all-reduce", "plan.objective"),
+        ("mixing.colour=red", "mixing.colour"),
+        ("mixing.topology=ring", "mixing.topology"),
     ],
 )
-def test_auto_is_refused_where_it_means_nothing(tmp_path: Path, override: str, told: str | None) -> None:
-    (tmp_path / "job.toml").write_text('mixing = { name = "auto" }\n')
-    if told is None:
-        with pytest.raises(UserError, match=r"plan\.objective"):
-            jobs.load(tmp_path / "job.toml", [override, "plan.objective=dollars"])
-        return
+def test_keys_that_a_policy_would_ignore_are_refused(tmp_path: Path, override: str, told: str) -> None:
+    (tmp_path / "job.toml").write_text('mixing = { name = "auto" }\nplan = { objective = "dollars" }\n')
     with pytest.raises(UserError, match=told):
         jobs.load(tmp_path / "job.toml", [override])
 

@@ -69,6 +69,25 @@ def test_slow_links_get_late_sums_or_local_steps_only_if_allowed_and_if_they_fit
     assert isinstance(frugal, Gradients) and not frugal.late
 
 
+def test_a_job_that_minimises_dollars_sends_less_where_traffic_has_a_price(tmp_path: Path) -> None:
+    on = clusters.parse(
+        """
+        defaults.between_islands = { latency = "1 ms", bandwidth = "100 Gbps", price = "0.1 $/GB" }
+        island = [{ name = "a" }, { name = "b" }]
+        device = [
+            { name = "x", island = "a", speed = "1 GFLOP/s", memory = "1 GiB", price_per_hour = "0.1 $/h" },
+            { name = "y", island = "b", speed = "1 GFLOP/s", memory = "1 GiB", price_per_hour = "0.1 $/h" },
+        ]
+        """
+    )
+    plan = made.plan(on, [1_000_000], flops=1e9, batch=2)
+    jobs = [made.job(tmp_path, 'mixing={name="auto"}', f"plan.objective={each}") for each in ("time", "dollars")]
+    jobs = [job.with_values({"run.steps": 2000}) for job in jobs]
+    fastest, cheapest = (Search(job, on, plan).best(lossy=True).method for job in jobs)
+    assert fastest == RING
+    assert isinstance(cheapest, Deltas) and cheapest.period > 1
+
+
 def test_tensors_with_time_to_travel_stay_exact(tmp_path: Path) -> None:
     policy = chosen(tmp_path, clusters.parse(pair("80 Mbps")))
     assert policy.method.codec == "int8" and policy.other.codec == "none" and "p0" in policy.apart

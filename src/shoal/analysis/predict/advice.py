@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from shoal.job import AUTO, Job
+from shoal.job import Job
 from shoal.optim._accum import AccumOptions
 
 ADAMS = ("adam", "adamw", "accum-adam", "accum-adamw")
@@ -35,7 +35,7 @@ class Suggestion:
 
 def advised(before: Job, mixing: str) -> bool:
     """Whether a job that had all-reduce, or left the choice open, switches to gossip."""
-    return mixing == "gossip" and before.mixing.name in ("all-reduce", "direct-all-reduce", AUTO)
+    return mixing == "gossip" and before.mixing.name in ("all-reduce", "direct-all-reduce")
 
 
 def open_still(before: Job, job: Job, workers: int) -> list[Suggestion]:

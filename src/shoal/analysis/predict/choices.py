@@ -20,9 +20,8 @@ from shoal.topology import Topology
 from shoal.utils import registry
 from shoal.utils.registry import Chosen
 
-AUTOMATIC = ("all-reduce", "direct-all-reduce", "gossip")
-"""The algorithms that ``mixing.name = "auto"`` chooses from: they keep the job's optimizer and batch, and exchange
-everything in every step."""
+EVERY_STEP = ("all-reduce", "direct-all-reduce", "gossip")
+"""The algorithms that keep the job's optimizer and batch, and exchange everything in every step."""
 
 NEAR = "far-all-reduce"
 """The algorithm for slow links that learns nearly as much per step as exact gradients (benchmarks/far_links.py)."""
@@ -85,9 +84,9 @@ class Choice:
         return is_summed and Gradients(self.said_codec, late=bool(self.options.get("late"))).is_exact
 
     @property
-    def automatic(self) -> bool:
-        """Whether ``mixing.name = "auto"`` may choose it."""
-        return self.mixing in AUTOMATIC and self.said_codec == NONE
+    def is_every_step(self) -> bool:
+        """Whether it is one of `EVERY_STEP`, without a codec."""
+        return self.mixing in EVERY_STEP and self.said_codec == NONE
 
     def job(self, job: Job) -> Job:
         """`job` with this algorithm; parameter groups keep their own."""
@@ -110,7 +109,7 @@ class Wanted:
     Args:
         lighter: a codec with which each uncompressed algorithm that accepts one is predicted again, on its fastest
             topology.
-        rows: the maximum number of algorithms: the `AUTOMATIC` ones first, then those that exchange least often.
+        rows: the maximum number of algorithms: the `EVERY_STEP` ones first, then those that exchange least often.
     """
 
     mixings: Sequence[str] = ()

@@ -14,7 +14,6 @@ from typing import Any, Literal
 from shoal.analysis.predict.buckets import find, with_bucket
 from shoal.analysis.predict.buckets.fusion import with_fusion
 from shoal.analysis.predict.choices import (
-    AUTOMATIC,
     NEAR,
     NONE,
     Choice,
@@ -25,6 +24,7 @@ from shoal.analysis.predict.choices import (
     plan_of,
     takes_codec,
 )
+from shoal.analysis.predict.dollars import dollars_of, hourly, no_prices
 from shoal.analysis.predict.formula import HIDDEN, Formula
 from shoal.analysis.predict.policy import with_policy
 from shoal.analysis.predict.step import How, formula_of, step_time
@@ -174,13 +174,13 @@ class Forecasts:
         return any(each.choice.exact for each in self.all)
 
     def recommended(self, objective: Objective) -> Forecast:
-        """The cheapest forecast that is exact or `AUTOMATIC`; without any, the cheapest that trains one model.
+        """The cheapest forecast that is exact or `EVERY_STEP`; without any, the cheapest that trains one model.
 
         Raises:
             UserError: as `best`.
         """
         cheapest = self.best(objective, exact=False)
-        uncompressed = [each for each in self.all if each.choice.exact or each.choice.automatic]
+        uncompressed = [each for each in self.all if each.choice.exact or each.choice.is_every_step]
         return min(uncompressed, key=lambda each: each.cost(objective), default=cheapest)
 
     def best(self, objective: Objective, *, exact: bool = True) -> Forecast:
@@ -300,16 +300,16 @@ class _Collector:
         self.done += 1
 
     def _so_far(self) -> str:
-        automatic = [each for each in self.made.values() if each.choice.automatic]
-        best = min(automatic, key=lambda each: each.step_s, default=None)
+        complete = [each for each in self.made.values() if each.choice.is_every_step]
+        best = min(complete, key=lambda each: each.step_s, default=None)
         return "" if best is None else f"; so far {best.choice} is fastest, {clock(best.step_s)} a step"
 
 
 def _best_first(asked: Sequence[Choice]) -> list[int]:
-    """Indices into `asked`: the `AUTOMATIC` algorithms first, then those that exchange least often."""
+    """Indices into `asked`: the `EVERY_STEP` algorithms first, then those that exchange least often."""
 
     def rank(k: int) -> tuple[bool, int, int]:
-        return not asked[k].automatic, -rhythm_of({"name": asked[k].mixing, **asked[k].options})[1], k
+        return not asked[k].is_every_step, -rhythm_of({"name": asked[k].mixing, **asked[k].options})[1], k
 
     return sorted(range(len(asked)), key=rank)
 
@@ -334,20 +334,17 @@ def best_alone(job: Job, cluster: Cluster, plan: Plan) -> Mapping[Objective, tup
 
 
 def settle(job: Job, cluster: Cluster, *, progress: Progress = lambda done, total, what: None) -> Job:
-    """Resolve ``mixing.policy``, ``mixing.name = "auto"`` by the job's objective, and an "auto" fusion and bucket size.
+    """Resolve ``mixing.policy``, and an "auto" fusion and bucket size.
 
     Args:
         progress: as in `forecasts`.
 
     Raises:
-        UserError: as `Forecasts.best` does.
+        UserError: the job cannot be planned, or it minimises dollars and there are no prices.
     """
     try:
         if job.mixing.undecided:
             job = with_policy(job, cluster, progress=progress)
-        if job.mixing.name == AUTO:
-            found = forecasts(job, cluster, wanted=Wanted(mixings=AUTOMATIC), progress=progress)
-            job = found.best(job.plan.objective, exact=False).choice.job(job)
         job = with_measured_gain(job, cluster)
         if job.plan.fuse == AUTO:
             progress(0, 0, "searching for regions to compile")
@@ -359,13 +356,6 @@ def settle(job: Job, cluster: Cluster, *, progress: Progress = lambda done, tota
         if error.file is not None or error.key is None:
             raise
         raise job.error(error.key, error.problem, hint=error.hint) from error
-
-
-def hourly(cluster: Cluster, peers: Sequence[Peer]) -> float:
-    """Dollars per hour for these devices and their hosts."""
-    hosts = {cluster.device(peer).host for peer in peers}
-    devices = sum(cluster.device(peer).price_per_hour for peer in peers)
-    return devices + sum(cluster.hosts[host].price_per_hour for host in hosts)
 
 
 def forecast_of(job: Job, cluster: Cluster, plan: Plan, choice: Choice, how: How) -> Forecast:
@@ -393,18 +383,3 @@ def forecast_of(job: Job, cluster: Cluster, plan: Plan, choice: Choice, how: How
         every=rhythm(plan)[1],
         dollars=dollars_of(cluster, plan, prediction.step_s, ways),
     )
-
-
-def no_prices() -> UserError:
-    """The error for the objective "dollars" on a cluster without prices."""
-    hint = "write price_per_hour at hosts or devices, or price at links, into the cluster file"
-    return UserError("the cluster has no prices", key="plan.objective", value="dollars", hint=hint)
-
-
-def dollars_of(cluster: Cluster, plan: Plan, step_s: float, ways: Mapping[tuple[Peer, Peer], float]) -> float | None:
-    """Dollars per step for devices, hosts and traffic; None if the cluster has no prices."""
-    rent = hourly(cluster, plan.peers) / 3600.0
-    priced = any(cluster.link(a, b).price_per_byte for a in cluster.peers for b in cluster.peers if a != b)
-    if not rent and not priced:
-        return None
-    return rent * step_s + sum(nbytes * cluster.link(*way).price_per_byte for way, nbytes in ways.items())

@@ -7,7 +7,8 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from shoal.analysis.predict.forecast import Objective, Progress, dollars_of, no_prices
+from shoal.analysis.predict.dollars import dollars_of, no_prices
+from shoal.analysis.predict.forecast import Objective, Progress
 from shoal.analysis.predict.step import estimated, step_time
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan, Prediction

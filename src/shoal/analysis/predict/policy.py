@@ -10,6 +10,8 @@ for its codec in proportion to its elements. The search is made for a data-paral
 3. a more exact method for the tensors that can afford it: those whose gradients are ready first, and so have the most
    time to travel, and those whose factors are smaller than their gradient.
 
+With ``plan.objective = "dollars"``, the price of a step's time and traffic takes the place of its time.
+
 A candidate is not simulated if its computation or its bytes alone make it slower than the best one so far.
 """
 
@@ -23,6 +25,7 @@ from itertools import accumulate
 from typing import Any
 
 from shoal.analysis.predict.buckets._groups import Groups
+from shoal.analysis.predict.dollars import LinkBytes, even_traffic, step_cost
 from shoal.analysis.predict.step import step_time
 from shoal.cluster import Cluster
 from shoal.core.plan import BlockSpec, Plan
@@ -30,6 +33,7 @@ from shoal.core.state.layout import block_bytes, join_blocks
 from shoal.job import AUTO, Job
 from shoal.job.tables import Mix
 from shoal.mixing.explanation import description, explanation
+from shoal.mixing.group_links import Group
 from shoal.mixing.job_prices import margin_of, method_steps, methods_for, steps_of
 from shoal.mixing.loss_costs import CODECS
 from shoal.mixing.prices import FACTORS, POLICY_OPTIONS, RING, Deltas, Gradients, Method
@@ -87,20 +91,21 @@ class Search:
         """The bucket sizes that are tried."""
         self.step_s: dict[Policy, float] = {}
         """The step time of each simulated candidate."""
+        self._link_bytes: dict[Policy, LinkBytes] = {}
         self._plans: dict[Policy, Plan] = {}
         self._factors: dict[Policy, float] = {}
 
     def best(self, *, lossy: bool, can_stream: bool = True) -> Policy:
-        """The policy with the lowest `rank_s` that was found."""
+        """The policy with the lowest `rank` that was found."""
         first, *others = self.buckets
-        self.rank_s(Policy(RING, first))
+        self.rank(Policy(RING, first))
         policies = [Policy(method, first) for method in self.methods(lossy=lossy, can_stream=can_stream)]
         best = self._cheapest(Policy(RING, first), policies, slack=NEAR)
-        summed = sorted((each for each in policies if each in self.step_s and _is_summed(each)), key=self.rank_s)
-        near = [each for each in summed if self.rank_s(each) <= NEAR * self.rank_s(best)]
+        summed = sorted((each for each in policies if each in self.step_s and _is_summed(each)), key=self.rank)
+        near = [each for each in summed if self.rank(each) <= NEAR * self.rank(best)]
         best = self._cheapest(best, [replace(each, bucket=size) for each in near[:FINALISTS] for size in others])
         coded = [each for each in self.step_s if lossy and _is_divisible(each)]
-        return self._cheapest(best, list(self._split(min(coded, key=self.rank_s)))) if coded else best
+        return self._cheapest(best, list(self._split(min(coded, key=self.rank)))) if coded else best
 
     def refined(self, *, lossy: bool, can_stream: bool, rival_s: float) -> Mix | None:
         """As `shoal.planners.joint.Refiner`. Its rivals are ranked without the CPU time of their messages."""
@@ -116,31 +121,35 @@ class Search:
         """The methods that fit, the more exact ones first. The formulas choose the period of streamed deltas."""
         fixed = POLICY_OPTIONS["fastest" if lossy else "lossless"]
         allowed = [*methods_for(self._job, fixed, self._bounds.group, elastic=False)] if self.plan.blocks else [RING]
-        streamed = sorted((each for each in allowed if can_stream and isinstance(each, Deltas)), key=self._formula_s)
+        cost = partial(formula_cost, self._job, self._cluster, self.plan, self._bounds.group)
+        streamed = sorted((each for each in allowed if can_stream and isinstance(each, Deltas)), key=cost)
         methods = [*(each for each in allowed if isinstance(each, Gradients)), *streamed[:1]]
         return sorted(filter(self._fits, methods), key=lambda each: each.margin)
 
-    def rank_s(self, policy: Policy) -> float:
-        """Simulated seconds for the progress of one exact step, with the margin in favour of exact methods."""
+    def rank(self, policy: Policy) -> float:
+        """The simulated `step_cost` of the progress of one exact step, with the margin in favour of exact methods."""
         if policy not in self.step_s:
             job = policy.job(self._job)
             plan = self.plan_of(policy)
             is_short = job.simulate.jitter == "none" and messages(plan) <= CROWDED
             if is_short and _is_summed(policy):
-                self.step_s[policy] = rehearsed(job, self._cluster, plan, STEPS).step_s
+                prediction = rehearsed(job, self._cluster, plan, STEPS)
             else:
-                self.step_s[policy] = step_time(job, self._cluster, plan, "rehearsal").step_s
-        return self.ranked_s(policy, self.step_s[policy])
+                prediction = step_time(job, self._cluster, plan, "rehearsal")
+            self.step_s[policy] = prediction.step_s
+            self._link_bytes[policy] = prediction.link_bytes
+        return self.ranked(policy, self.step_s[policy], self._link_bytes[policy])
 
-    def ranked_s(self, policy: Policy, step_s: float) -> float:
-        """The `rank_s` of `policy` if its step takes `step_s`, plus the CPU time of its messages."""
+    def ranked(self, policy: Policy, step_s: float, link_bytes: LinkBytes) -> float:
+        """The `rank` of `policy` if its step takes `step_s`, plus the CPU time of its messages."""
         plan = self.plan_of(policy)
         blocks = plan.blocks if _is_summed(policy) else plan.blocks[:1]  # a round of deltas spans all buckets
-        return (step_s + Groups(plan).handling(blocks)) * self._factor(policy)
+        step_s += Groups(plan).handling(blocks)
+        return step_cost(self._job, self._cluster, plan, step_s, link_bytes) * self._factor(policy)
 
-    def bound_s(self, policy: Policy) -> float:
-        """A lower bound of `rank_s`."""
-        return self.ranked_s(policy, self._bounds.step_s(policy.job(self._job), self.plan_of(policy)))
+    def bound(self, policy: Policy) -> float:
+        """A lower bound of `rank`."""
+        return self.ranked(policy, self._bounds.step_s(policy.job(self._job), self.plan_of(policy)), {})
 
     def plan_of(self, policy: Policy) -> Plan:
         if policy in self._plans:
@@ -172,14 +181,14 @@ class Search:
 
     def _cheapest(self, best: Policy, candidates: Sequence[Policy], *, slack: float = 1.0) -> Policy:
         """The cheapest of `best` and `candidates`. All that may cost less than `slack` times its cost are simulated."""
-        least_s = self.rank_s(best)
-        bounds = {policy: self.bound_s(policy) for policy in candidates}
+        least = self.rank(best)
+        bounds = {policy: self.bound(policy) for policy in candidates}
         for k, policy in enumerate(sorted(bounds, key=bounds.__getitem__)):
             self._progress(k, len(candidates), "choosing how gradients are sent")
-            if bounds[policy] < (1.0 - MARGIN) * least_s * (slack if policy.method.is_exact else 1.0):
-                least_s = min(least_s, self.rank_s(policy))
+            if bounds[policy] < (1.0 - MARGIN) * least * (slack if policy.method.is_exact else 1.0):
+                least = min(least, self.rank(policy))
         simulated = (each for each in (best, *candidates) if each in self.step_s)
-        return next(each for each in simulated if self.rank_s(each) <= (1.0 + MARGIN) * least_s)
+        return next(each for each in simulated if self.rank(each) <= (1.0 + MARGIN) * least)
 
     def _factor(self, policy: Policy) -> float:
         """Its steps per exact step, times its margin."""
@@ -194,10 +203,6 @@ class Search:
         if _is_divisible(policy) and 0 < len(self._factored) < len(self._numel):
             policy = replace(policy, apart=self._factored, other=FACTORS)
         return factor * self._bounds.step_s(policy.job(self._job), self.plan_of(policy))
-
-    def _formula_s(self, method: Method) -> float:
-        group = self._bounds.group
-        return method.step_s(group) * method_steps(self._job, method, group.shares)
 
     def _by_factors(self, policy: Policy, single: BlockSpec) -> bool:
         return bool(single.rows) and policy.method_of(single.slices[0].name) == FACTORS
@@ -222,6 +227,13 @@ class Search:
         with_it, without = (state_bytes_per_element(Policy(each, 1).job(self._job)) for each in (method, RING))
         extra, costs = (with_it - without) * self._total, self.plan.costs
         return all(costs.memory_of(p) + extra <= self._cluster.device(p).memory_bytes for p in self.plan.peers)
+
+
+def formula_cost(job: Job, cluster: Cluster, plan: Plan, group: Group, method: Method) -> float:
+    """The `step_cost` of the progress of one exact step, by the formulas of `method` for the `group` of `plan`."""
+    sent_bytes = method.sent_bytes(group.sizes, len(plan.peers))
+    link_bytes = even_traffic(plan.peers, sent_bytes) if job.plan.objective == "dollars" else {}
+    return step_cost(job, cluster, plan, method.step_s(group), link_bytes) * method_steps(job, method, group.shares)
 
 
 def _is_summed(policy: Policy) -> bool:

@@ -5,22 +5,22 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import permutations
 from typing import Any
 
 from shoal.analysis.predict.choices import Choice, plan_of
-from shoal.analysis.predict.forecast import Forecast, Objective, Progress, best_alone, dollars_of, forecast_of
-from shoal.analysis.predict.policy import with_policy
+from shoal.analysis.predict.dollars import dollars_of, even_traffic
+from shoal.analysis.predict.forecast import Forecast, Objective, Progress, best_alone, forecast_of
+from shoal.analysis.predict.policy import formula_cost, with_policy
 from shoal.analysis.predict.workload import Workload
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan, Prediction
 from shoal.core.world import Peer
 from shoal.errors import UserError
-from shoal.job import AUTO, Job
+from shoal.job import Job
 from shoal.job.tables import Mix
 from shoal.mixing.explanation import description
 from shoal.mixing.group_links import Group, Sizes
-from shoal.mixing.job_prices import method_steps, methods_for, parameter_groups, steps_of, written_method
+from shoal.mixing.job_prices import methods_for, parameter_groups, steps_of, written_method
 from shoal.mixing.loss_costs import CODECS
 from shoal.mixing.prices import POLICY_OPTIONS, Deltas, Method
 from shoal.planners import planning
@@ -84,8 +84,6 @@ def shortlist(
 
 
 def _as_written(job: Job, cluster: Cluster, plan: Plan, *, rehearse: bool) -> Entry:
-    if job.mixing.name == AUTO:
-        raise UserError('mixing.name = "auto" takes its choice from the sweep')
     choice = Choice.of(job)
     plan = plan_of(job, cluster, plan, choice)
     return _entry(OWN, job, plan, forecast_of(job, cluster, plan, choice, "rehearsal" if rehearse else "formula"))
@@ -93,7 +91,7 @@ def _as_written(job: Job, cluster: Cluster, plan: Plan, *, rehearse: bool) -> En
 
 def _simulated(policy: str, job: Job, cluster: Cluster, progress: Progress) -> Entry:
     mixing = Mix.model_validate({"policy": policy, "bucket": job.mixing.bucket})
-    job = job.with_values({"mixing": mixing, "plan.objective": "time"})
+    job = job.with_values({"mixing": mixing})
     fitted = planning.fit(with_policy(job, cluster, progress=progress), cluster)
     forecast = forecast_of(fitted.job, cluster, fitted.plan, Choice.of(fitted.job), "rehearsal")
     return _entry(policy, fitted.job, fitted.plan, forecast)
@@ -112,13 +110,12 @@ def _estimated(policy: str, job: Job, cluster: Cluster, plan: Plan) -> Entry:
     )
 
     def rank(method: Method) -> float:
-        return method.step_s(group) * method_steps(job, method, group.shares) * method.margin
+        return formula_cost(job, cluster, plan, group, method) * method.margin
 
     method = min(methods_for(job, POLICY_OPTIONS[policy], group), key=rank)
     job = job.with_values({"mixing": Mix.model_validate(method.table)})
     workers = len(plan.peers)
     sent_bytes = method.sent_bytes(group.sizes, workers)
-    link_bytes = dict.fromkeys(permutations(plan.peers, 2), sent_bytes / max(1, workers - 1))
     step_s = method.step_s(group)
     forecast = Forecast(
         choice=Choice.of(job),
@@ -127,7 +124,7 @@ def _estimated(policy: str, job: Job, cluster: Cluster, plan: Plan) -> Entry:
         compute_s=group.compute_s,
         sent_bytes=workers * sent_bytes,
         every=method.options.get("period", 1),
-        dollars=dollars_of(cluster, plan, step_s, link_bytes),
+        dollars=dollars_of(cluster, plan, step_s, even_traffic(plan.peers, sent_bytes)),
     )
     return _entry(policy, job, plan, forecast)
 

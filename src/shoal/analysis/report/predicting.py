@@ -11,7 +11,7 @@ from shoal.analysis.predict.forecast import Objective, best_alone
 from shoal.analysis.predict.step import formula_of
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
-from shoal.job import AUTO, Job
+from shoal.job import Job
 from shoal.planners.planning import loses_time
 from shoal.utils import text, toml
 from shoal.utils.units import show_bandwidth, show_latency
@@ -105,7 +105,7 @@ def _best(found: Forecasts, job: Job, objective: Objective, workers: int) -> lis
     if found.any_exact:
         lines.append(f"least {objective} with exact gradients: {_total(found.best(objective), job)}")
     if not least.choice.exact:
-        among = " of those that exchange everything in every step" if least.choice.automatic else ""
+        among = " of those that exchange everything in every step" if least.choice.is_every_step else ""
         lines.append(f"least {objective}{among}: {_total(least, job)}")
     if near := found.near(objective):
         lines.append(f"with nearly the same loss after as many steps: {_total(near, job)}")
@@ -122,9 +122,8 @@ def _best(found: Forecasts, job: Job, objective: Objective, workers: int) -> lis
     return lines
 
 
-def remarks(before: Job, job: Job, cluster: Cluster, plan: Plan) -> list[str]:
-    """Remarks on a data-parallel plan: whether one machine alone would be faster, and what else to tune if `before`,
-    the job as written, left the algorithm to Shoal, which chose gossip."""
+def remarks(job: Job, cluster: Cluster, plan: Plan) -> list[str]:
+    """Remarks on a data-parallel plan: whether one machine alone would be faster."""
     if plan.pipelined:
         return []
     lines = [] if plan.prediction is None else _patience(plan.prediction.step_s, job)
@@ -133,8 +132,6 @@ def remarks(before: Job, job: Job, cluster: Cluster, plan: Plan) -> list[str]:
         if alone.step_s < plan.prediction.step_s:
             took = f"a step's whole batch takes {fastest} {text.clock(alone.step_s)}"
             lines += [f"one machine alone is faster: {took}; {ALTERNATIVES}"]
-    if before.mixing.name == AUTO and advised(before, job.mixing.name):
-        lines += ["", *advice_lines(advice(before, len(plan.peers)))]
     return lines
 
 

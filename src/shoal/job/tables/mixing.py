@@ -62,7 +62,8 @@ class Mix(_Mixing):
         default="all-reduce",
         min_length=1,
         examples=["all-reduce"],
-        description="The algorithm: one of `shoal list mixing`. To let Shoal choose, set mixing.policy instead.",
+        description="The algorithm: one of `shoal list mixing`. To let Shoal choose, set mixing.policy instead;"
+        ' "auto" is short for the policy "fastest".',
     )
     bucket: (
         Annotated[_Size, Tag("size")]
@@ -100,6 +101,14 @@ class Mix(_Mixing):
         description="Written into a run's job: what the policy chose, and why. With it, the choice is not made again.",
     )
 
+    @model_validator(mode="before")
+    @classmethod
+    def _auto_is_a_policy(cls, given: Any) -> Any:
+        if not isinstance(given, dict) or given.get("name") != AUTO:
+            return given
+        table = {key: value for key, value in given.items() if key not in ("name", "reason")}
+        return table | {"policy": table.get("policy") or "fastest"}
+
     @model_validator(mode="after")
     def _policy_chooses(self) -> Mix:
         if not self.undecided:
@@ -107,7 +116,8 @@ class Mix(_Mixing):
         given = {"name": self.name != "all-reduce", "topology": self.topology, "group": self.group}
         keys = [*(key for key, value in given.items() if value), *self.extra]
         if keys:
-            raise WrongValueError("mixing.policy chooses this", "leave out one of the two", key=keys[0])
+            hint = 'leave it out, or write an algorithm in mixing.name, instead of a policy or "auto"'
+            raise WrongValueError("mixing.policy chooses this", hint, key=keys[0])
         return self
 
     @property

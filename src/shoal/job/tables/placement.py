@@ -33,7 +33,8 @@ class Planning(StrategyTable):
     )
     objective: Literal["time", "dollars"] = Field(
         default="time",
-        description='What mixing.name = "auto" minimises: step time, or cost per step at the cluster file\'s prices.',
+        description="What mixing.policy minimises for a data-parallel job: the time to a loss, or its cost at the"
+        " cluster file's prices. An elastic run minimises time.",
     )
     layers: list[str] | None = Field(
         default=None,
