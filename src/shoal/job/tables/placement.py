@@ -141,11 +141,6 @@ class Compression(StrategyTable):
         description='For name = "auto": send about four bits per activation on slow links, or more if the loss suffers,'
         " also in evaluations. A pool then rounds checkpoints that take long to copy. Pools turn it on by default.",
     )
-    compact_gradients: bool = Field(
-        default=False,
-        description="With compact: send gradients in the activations' codec too, as runs from before 0.6.0 do. That"
-        " saves up to a third of their bytes, but can make training diverge.",
-    )
     gradients: str | None = Field(
         default=None,
         min_length=1,
