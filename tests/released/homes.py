@@ -11,9 +11,9 @@ import os
 import shutil
 import signal
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, chdir, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -69,6 +69,7 @@ class Run:
         second_friend: a third member has joined with the same arguments.
         interrupted: a run on one machine was stopped with Ctrl-C.
         prelude: precedes each of its commands.
+        rederived: the keys that the release chose anew for the few steps of `Homes.resumed_alone`, with its values.
     """
 
     release: str
@@ -79,6 +80,7 @@ class Run:
     second_friend: bool = False
     interrupted: bool = False
     prelude: str = ""
+    rederived: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def members(self) -> tuple[str, ...]:
@@ -142,6 +144,7 @@ RUNS = {
         ("finetune", "llama", *TEXTS, *WINDOWS, *LEARNING, LOGGED, *SMALL),
         TEXTS,
         interrupted=True,
+        rederived={"schedule.warmup": 0, "run.eval_every": 2},
     ),
     "three": Run(  # on raw text
         "d72f893e",
@@ -149,6 +152,7 @@ RUNS = {
         TEXTS,
         friend=(),
         second_friend=True,
+        rederived={"schedule.warmup": 3},
     ),
     "shards": Run("f0f3beeb", ("pretrain", "notes", *NEW_MODEL), PAGES, prelude=SEVERAL_BLOCKS),
     "marked": Run("f0f3beeb", ("pretrain", "marked.jsonl", *NEW_MODEL), ("marked.jsonl",)),
@@ -238,7 +242,8 @@ class Homes:
         """The losses of `MORE` further steps on the host alone."""
         folder = self.folder(HOST)
         before = len(losses(folder))
-        program = self.start(HOST, *self.run.words, "--resume", f"--steps={last_step(folder) + MORE}")
+        settings = [f"--set={key}={value}" for key, value in self.run.rederived.items()]
+        program = self.start(HOST, *self.run.words, *settings, "--resume", f"--steps={last_step(folder) + MORE}")
         _, errors = program.communicate()
         assert program.returncode == 0, errors
         return losses(folder)[before:]

@@ -90,11 +90,7 @@ def test_every_member_exports_and_chats_as_the_release_did(name: str, members: H
     "name", ["pooled", "dpo", "classifier", "grpo", "best", "stages", "dataset", "text", "three", "shards"]
 )
 def test_the_host_resumes_near_the_losses_of_the_release(name: str, members: Homes) -> None:
-    before = settings(members.folder(HOST))
-    if name in ("text", "three"):  # they are resumed with far fewer steps than they began with
-        del before["schedule.warmup"], before["run.eval_every"]
-    if name == "shards":  # it evaluates after its last step, which is now a later one
-        del before["run.eval_every"]
+    before = settings(members.folder(HOST)) | members.run.rederived
     assert members.resumed_alone() == near(RECORDED[name]["losses"])
     assert_settings_kept(before, members.folder(HOST))
 
