@@ -10,7 +10,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-import typer
 from typer.testing import CliRunner
 
 import forks
@@ -18,18 +17,12 @@ from analysis.probe.virtual import made_survey
 from ports import free_port
 from shoal import cluster as clusters
 from shoal.analysis.probe import Progress, Survey
-from shoal.cli import probing
+from shoal.cli.main import app
 from shoal.errors import UserError
 
 pytestmark = pytest.mark.system
 
-PROGRAM = """
-import typer
-from shoal.cli import main, probing
-if "probe" not in [command.name or command.callback.__name__ for command in main.app.registered_commands]:
-    probing.add_to(main.app)
-main.main()
-"""
+PROGRAM = "from shoal.cli.main import main; main()"
 Probe = Callable[..., str]
 
 
@@ -39,9 +32,6 @@ def probe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Probe:
     monkeypatch.chdir(tmp_path)
     for name in ("RANK", "WORLD_SIZE"):
         monkeypatch.delenv(name, raising=False)
-    app = typer.Typer(rich_markup_mode=None)
-    app.callback()(lambda: None)
-    probing.add_to(app)
 
     def run(*arguments: object) -> str:
         done = CliRunner().invoke(app, ["probe", *map(str, arguments)], catch_exceptions=False)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.options import AsJson
 from shoal.errors import UserError
 from shoal.utils.cache import cache_folder, limit_bytes, set_limit
@@ -31,10 +32,7 @@ Examples:
 HASH_LETTERS = 12
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=EXAMPLES, short_help="List, clear or limit the cached models and tokens.")(cache)
-
-
+@app.command(epilog=EXAMPLES, short_help="List, clear or limit the cached models and tokens.")
 def cache(
     names: Annotated[
         list[str] | None, typer.Argument(metavar="[NAME]...", help="Only these entries, as they are listed.")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.options import AskedPeer, CheckpointStep, Exact, RunOrRuns, Stages
 from shoal.errors import ShoalError, UserError
 from shoal.launcher.model_source import model_source
@@ -35,10 +36,7 @@ INTERRUPTED = 130
 RESET = "/reset"
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=EXAMPLES, short_help="Talk to a run's model, here or through its stages.")(chat)
-
-
+@app.command(epilog=EXAMPLES, short_help="Talk to a run's model, here or through its stages.")
 def chat(
     run: RunOrRuns,
     prompt: Annotated[

@@ -1,4 +1,4 @@
-"""Command lookup and the grouped command list in ``shoal --help``."""
+"""The `app` that has all commands, their lookup, and their grouped list in ``shoal --help``."""
 
 from __future__ import annotations
 
@@ -125,3 +125,13 @@ class Shoal(Group):
             words = error.ctx.command_path if error.ctx else "shoal train"
         hint = f"`shoal init my-job` writes one; then: {words} my-job/job.toml"
         raise UserError("no job file is named", key="JOB", hint=hint)
+
+
+app = typer.Typer(
+    name="shoal",
+    help="Train one PyTorch model on distant, heterogeneous and unreliable machines.",
+    cls=Shoal,
+    pretty_exceptions_enable=False,
+    rich_markup_mode=None,
+    context_settings={"help_option_names": ["-h", "--help"]},
+)

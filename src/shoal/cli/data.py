@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.completion import complete_toml
 from shoal.cli.options import AsJson, Overrides
 from shoal.errors import Notice, UserError
@@ -31,10 +32,7 @@ Examples:
 """
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(short_help="Show what a job or a model makes of its data.", epilog=EXAMPLES)(data)
-
-
+@app.command(short_help="Show what a job or a model makes of its data.", epilog=EXAMPLES)
 def data(
     job: Annotated[
         Path, typer.Argument(metavar="JOB", help="The job file, or with DATA a model.", autocompletion=complete_toml)

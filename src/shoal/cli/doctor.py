@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.completion import complete_run, complete_toml
 from shoal.errors import UserError
 from shoal.utils.terminal import echo
@@ -32,10 +33,7 @@ FAILED = 1
 _COLOURS = {"ok": "green", "note": "cyan", "warn": "yellow", "fail": "bold red"}
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=EXAMPLES, short_help="Check this machine or a network path for problems.")(doctor)
-
-
+@app.command(epilog=EXAMPLES, short_help="Check this machine or a network path for problems.")
 def doctor(
     job: Annotated[
         Path | None, typer.Argument(help="A job to check against this machine.", autocompletion=complete_toml)

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.options import AsJson, AskedPeer, CheckpointStep, Stages, complete_run
 from shoal.errors import UserError
 from shoal.launcher.model_source import is_model, model_source
@@ -25,12 +26,7 @@ Examples:
 """
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=EXAMPLES, short_help="Score a run's model against its base model, or any model on a text.")(
-        evaluate
-    )
-
-
+@app.command(epilog=EXAMPLES, short_help="Score a run's model against its base model, or any model on a text.")
 def evaluate(
     run: Annotated[
         str,

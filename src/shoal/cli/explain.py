@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.options import AsJson, RunOrRuns
 from shoal.errors import UserError
 from shoal.utils.terminal import echo
@@ -23,10 +24,7 @@ Examples:
 """
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=EXAMPLES, short_help="Find a run's bottlenecks, and the changes that would help.")(explain)
-
-
+@app.command(epilog=EXAMPLES, short_help="Find a run's bottlenecks, and the changes that would help.")
 def explain(
     run: RunOrRuns,
     what_if: Annotated[

@@ -7,16 +7,14 @@ from typing import Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.completion import complete_run
 from shoal.errors import UserError
 from shoal.utils.system import quoted
 from shoal.utils.terminal import echo
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog="\b\nExamples:\n  shoal init\n  shoal init my-experiment")(init)
-
-
+@app.command(epilog="\b\nExamples:\n  shoal init\n  shoal init my-experiment")
 def init(
     folder: Annotated[Path, typer.Argument(help="Folder to write to.", autocompletion=complete_run)] = Path("."),
     force: Annotated[bool, typer.Option("--force", help="Overwrite existing files.")] = False,

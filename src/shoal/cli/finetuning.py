@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.completion import complete_task
 from shoal.cli.launching import launch_and_exit
 from shoal.cli.options import (
@@ -42,10 +43,7 @@ Examples:
 """
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=EXAMPLES, short_help="Fine-tune a published model on your data.")(finetune)
-
-
+@app.command(epilog=EXAMPLES, short_help="Fine-tune a published model on your data.")
 def finetune(
     model: Annotated[
         str, typer.Argument(metavar="MODEL", help="A name on the Hugging Face Hub, or a model's or adapter's folder.")

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.launching import launch_and_exit
 from shoal.cli.options import (
     Address,
@@ -68,12 +69,7 @@ Examples:
 """
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=HOST_EXAMPLES, short_help="Start an elastic run that other machines can join.")(host)
-    app.command(epilog=JOIN_EXAMPLES, short_help="Join an elastic run with an invitation.")(join)
-    app.command(epilog=RELAY_EXAMPLES, short_help="Connect machines that cannot reach each other directly.")(relay)
-
-
+@app.command(epilog=HOST_EXAMPLES, short_help="Start an elastic run that other machines can join.")
 def host(
     job: JobOrRun,
     invite_for: InviteFor = None,
@@ -123,6 +119,7 @@ def host(
     launch_and_exit(spec, as_json=as_json)
 
 
+@app.command(epilog=JOIN_EXAMPLES, short_help="Join an elastic run with an invitation.")
 def join(
     invitation: Annotated[
         list[str] | None,
@@ -204,6 +201,7 @@ def _refuse_stray_paths(words: Sequence[str], data: Sequence[str]) -> None:
             raise UserError("this path would not be used", key="--data", value=word, hint=hint)
 
 
+@app.command(epilog=RELAY_EXAMPLES, short_help="Connect machines that cannot reach each other directly.")
 def relay(
     invitation: Annotated[
         list[str] | None,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from shoal.cli.commands import Group
+from shoal.cli.commands import Group, app
 from shoal.cli.completion import complete_lab, complete_toml
 from shoal.cli.options import AsJson, ClusterArgument
 from shoal.errors import UserError
@@ -39,10 +39,7 @@ lab = typer.Typer(
     cls=Group,
     rich_markup_mode=None,
 )
-
-
-def add_to(app: typer.Typer) -> None:
-    app.add_typer(lab, name="lab")
+app.add_typer(lab, name="lab")
 
 
 def _complete_host(incomplete: str) -> list[str]:

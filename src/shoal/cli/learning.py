@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.measuring import PROFILE_FILE
 from shoal.cli.options import AsJson, ClusterFile, Overrides, Workers
 from shoal.launcher.job_settings import settled
@@ -29,10 +30,7 @@ Examples:
 """
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(hidden=True, epilog=EXAMPLES)(learn)
-
-
+@app.command(hidden=True, epilog=EXAMPLES)
 def learn(
     sources: Annotated[list[Path], typer.Argument(metavar="RUN_OR_JOB...", help="Run folders or job files.")],
     cluster: ClusterFile = None,

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.options import Address, AsJson, Device, LocalWorkers, Memory, Name, Relays, Runs, Threads, UploadLimit
 from shoal.errors import UserError
 from shoal.launcher.spec import LAST_PORT, RUNS, Elastic, JoinSource, LaunchSpec, ResourceOptions
@@ -34,11 +35,7 @@ Examples:
 """
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=BORROW_EXAMPLES, short_help="Invite a machine to all runs that this one hosts.")(borrow)
-    app.command(epilog=LEND_EXAMPLES, short_help="Take part in all runs of one host, until Ctrl-C.")(lend)
-
-
+@app.command(epilog=LEND_EXAMPLES, short_help="Take part in all runs of one host, until Ctrl-C.")
 def lend(
     invitation: Annotated[list[str], typer.Argument(metavar="INVITATION", help="What `shoal borrow` has printed.")],
     allow: Annotated[
@@ -81,6 +78,7 @@ def lend(
     raise typer.Exit(lending.lend(spec, disk_bytes, show, as_json=as_json))
 
 
+@app.command(epilog=BORROW_EXAMPLES, short_help="Invite a machine to all runs that this one hosts.")
 def borrow(
     relays: Relays = None,
     port: Annotated[

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.completion import complete_seam
 from shoal.cli.descriptions import recipe_text
 from shoal.errors import UserError
@@ -15,15 +16,11 @@ from shoal.utils.terminal import echo
 RECIPES = "recipes"
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(
-        "list",
-        short_help="List the strategies and recipes that a job can use.",
-        epilog="\b\nExamples:\n  shoal list\n  shoal list topology\n  shoal list recipes",
-    )(list_strategies)
-    app.command(hidden=True, epilog="\b\nExample:\n  shoal --version")(version)
-
-
+@app.command(
+    "list",
+    short_help="List the strategies and recipes that a job can use.",
+    epilog="\b\nExamples:\n  shoal list\n  shoal list topology\n  shoal list recipes",
+)
 def list_strategies(
     seam: Annotated[
         str | None,
@@ -67,6 +64,7 @@ def show_version(requested: bool) -> None:
         raise typer.Exit
 
 
+@app.command(hidden=True, epilog="\b\nExample:\n  shoal --version")
 def version() -> None:
     """Print Shoal's version, commit and protocol."""
     from shoal import PROTOCOL

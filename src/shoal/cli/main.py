@@ -20,7 +20,7 @@ from typing import Annotated, Any
 
 import typer
 
-from shoal.cli import (
+from shoal.cli import (  # noqa: F401 - each adds its commands to `app`
     caching,
     chat,
     data,
@@ -49,7 +49,7 @@ from shoal.cli import (
     watching,
     worth,
 )
-from shoal.cli.commands import Shoal
+from shoal.cli.commands import app
 from shoal.errors import Notice, PeerLost, ShoalError, UserError, explaining_a_full_disk
 from shoal.runtime.processes.external.ranks import place
 from shoal.utils.heap import reserve_less
@@ -57,42 +57,6 @@ from shoal.utils.imports import own_lines
 from shoal.utils.signals import exit_on_second_interrupt
 from shoal.utils.terminal import echo
 from shoal.utils.text import harmless
-
-app = typer.Typer(
-    name="shoal",
-    help="Train one PyTorch model on distant, heterogeneous and unreliable machines.",
-    cls=Shoal,
-    pretty_exceptions_enable=False,
-    rich_markup_mode=None,
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
-finetuning.add_to(app)
-pretraining.add_to(app)
-training.add_to(app)
-joining.add_to(app)
-membership.add_to(app)
-organising.add_to(app)
-lending.add_to(app)
-caching.add_to(app)
-planning.add_to(app)
-predicting.add_to(app)
-worth.add_to(app)
-models.add_to(app)
-speeds.add_to(app)
-learning.add_to(app)
-watching.add_to(app)
-runs.add_to(app)
-chat.add_to(app)
-evaluating.add_to(app)
-serving.add_to(app)
-explain.add_to(app)
-topologies.add_to(app)
-listing.add_to(app)
-files.add_to(app)
-data.add_to(app)
-labs.add_to(app)
-probing.add_to(app)
-doctor.add_to(app)
 
 
 @app.callback()

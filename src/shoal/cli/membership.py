@@ -11,6 +11,7 @@ from typing import Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.completion import complete_run
 from shoal.cli.launching import launch_and_exit
 from shoal.cli.options import AsJson, ElasticRun, JsonLines
@@ -27,12 +28,7 @@ END_EXAMPLES = "\b\nExamples:\n  shoal end\n  shoal end runs/job-open/1   after 
 PEERS_EXAMPLES = "\b\nExample:\n  shoal peers"
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=LEAVE_EXAMPLES, short_help="Leave the run; the other members continue.")(leave)
-    app.command(epilog=END_EXAMPLES, short_help="As the host, stop the run for all members.")(end)
-    app.command(epilog=PEERS_EXAMPLES, short_help="List the members with their state, work and traffic.")(peers)
-
-
+@app.command(epilog=LEAVE_EXAMPLES, short_help="Leave the run; the other members continue.")
 def leave(run: ElasticRun = None) -> None:
     """Leave the elastic run on this machine, like Ctrl-C in its terminal. The other members continue."""
     from shoal.runtime.roster.active_runs import find, is_going_on
@@ -45,6 +41,7 @@ def leave(run: ElasticRun = None) -> None:
     echo(f"left {there.folder}")
 
 
+@app.command(epilog=END_EXAMPLES, short_help="As the host, stop the run for all members.")
 def end(
     run: Annotated[
         Path | None,
@@ -97,6 +94,7 @@ def _end_active(folder: Path) -> Sequence[str]:
     return summary.unreached
 
 
+@app.command(epilog=PEERS_EXAMPLES, short_help="List the members with their state, work and traffic.")
 def peers(run: ElasticRun = None, as_json: AsJson = False) -> None:
     """List the present and former members of the elastic run here, and show its loss and the time left.
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.measuring import PROFILE_FILE, named_device
 from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Recipe, Workers
 from shoal.launcher.job_settings import all_overrides
@@ -39,11 +40,7 @@ Examples:
 """
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(hidden=True, epilog=GRAPH_EXAMPLES)(graph)
-    app.command(hidden=True, epilog=PROFILE_EXAMPLES)(profile)
-
-
+@app.command(hidden=True, epilog=GRAPH_EXAMPLES)
 def graph(
     job: JobFile,
     overrides: Overrides = None,
@@ -74,6 +71,7 @@ def graph(
     echo("\n".join(op_lines(found) if ops else layer_lines(found)))
 
 
+@app.command(hidden=True, epilog=PROFILE_EXAMPLES)
 def profile(
     job: JobFile,
     out: Annotated[

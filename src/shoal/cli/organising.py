@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.options import AsJson, ElasticRun
 from shoal.errors import UserError
 from shoal.launcher.spec import INVITE_FOR
@@ -40,12 +41,7 @@ Examples:
 """
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=INVITE_EXAMPLES, short_help="Create, list or revoke invitations.")(invite)
-    app.command(epilog=EXPEL_EXAMPLES, short_help="Remove a member from the run permanently.")(expel)
-    app.command(epilog=ORGANISERS_EXAMPLES, short_help="Show or change who may invite and expel.")(organisers)
-
-
+@app.command(epilog=INVITE_EXAMPLES, short_help="Create, list or revoke invitations.")
 def invite(
     run: ElasticRun = None,
     lasting: Annotated[
@@ -86,6 +82,7 @@ def invite(
         echo(json.dumps(fields) if as_json else text)
 
 
+@app.command(epilog=EXPEL_EXAMPLES, short_help="Remove a member from the run permanently.")
 def expel(
     peer: Annotated[str, typer.Argument(metavar="PEER", help="The member's name, as `shoal peers` shows it.")],
     run: ElasticRun = None,
@@ -127,6 +124,7 @@ def expel(
     echo(json.dumps(report) if as_json else text)
 
 
+@app.command(epilog=ORGANISERS_EXAMPLES, short_help="Show or change who may invite and expel.")
 def organisers(
     run: ElasticRun = None,
     reserve: Annotated[bool, typer.Option("--reserve", help="Only the host and those that it adds.")] = False,

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.options import ClusterFile, JobFile, Overrides, Recipe, Workers
 from shoal.errors import UserError
 from shoal.launcher.job_settings import all_overrides, settled
@@ -35,10 +36,7 @@ Examples:
 """
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=EXAMPLES, short_help="Assign layers to devices, and predict memory and step time.")(plan)
-
-
+@app.command(epilog=EXAMPLES, short_help="Assign layers to devices, and predict memory and step time.")
 def plan(
     job: JobFile,
     cluster: ClusterFile = None,

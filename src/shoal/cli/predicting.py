@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.completion import complete_toml
 from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Recipe, Workers
 from shoal.errors import UserError
@@ -72,10 +73,7 @@ def _check_names(
             raise UserError(str(error), key="--codec", hint="see `shoal list compress`") from error
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(hidden=True, epilog=EXAMPLES)(predict)
-
-
+@app.command(hidden=True, epilog=EXAMPLES)
 def predict(
     job: JobFile,
     cluster: Annotated[

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.launching import launch_and_exit
 from shoal.cli.options import (
     Address,
@@ -42,10 +43,7 @@ Examples:
 """
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=EXAMPLES, short_help="Train a new language model on your text.")(pretrain)
-
-
+@app.command(epilog=EXAMPLES, short_help="Train a new language model on your text.")
 def pretrain(
     data: Annotated[
         list[str],

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.completion import complete_toml
 from shoal.errors import UserError
 from shoal.utils import limits
@@ -35,10 +36,7 @@ Examples:
 DEFAULT_OUT = Path("cluster.toml")
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=EXAMPLES, short_help="Measure devices and links, and write cluster.toml.")(probe)
-
-
+@app.command(epilog=EXAMPLES, short_help="Measure devices and links, and write cluster.toml.")
 def probe(
     context: typer.Context,
     out: Annotated[

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.options import AsJson, CheckpointStep, Run, RunOrRuns
 from shoal.utils.system import command_line
 from shoal.utils.terminal import echo
@@ -47,13 +48,7 @@ Examples:
 """
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=REPLAY_EXAMPLES, short_help="Replay a run and check that it is bitwise identical.")(replay)
-    app.command(epilog=EXPORT_EXAMPLES, short_help="Export the trained model or adapter.")(export)
-    app.command(epilog=COMPARE_EXAMPLES, short_help="Compare two runs side by side.")(compare)
-    app.command(epilog=REPORT_EXAMPLES, short_help="Write a self-contained HTML report of a run.")(report)
-
-
+@app.command(epilog=REPLAY_EXAMPLES, short_help="Replay a run and check that it is bitwise identical.")
 def replay(
     run: Run,
     as_json: AsJson = False,
@@ -116,6 +111,7 @@ def _ending(folder: RunFolder, recording: Recording) -> list[str]:
         return [f"{event.peer}: {', '.join(f'{k} {v}' for k, v in event.fields.items())}" for event in recording.losses]
 
 
+@app.command(epilog=EXPORT_EXAMPLES, short_help="Export the trained model or adapter.")
 def export(
     run: Run,
     out: Annotated[
@@ -228,6 +224,7 @@ def _export_lines(result: ExportResult) -> Iterator[str]:
         yield f"pushed it to {result.url}, which is {'private' if result.is_private else 'public'}"
 
 
+@app.command(epilog=COMPARE_EXAMPLES, short_help="Compare two runs side by side.")
 def compare(
     a: RunOrRuns,
     b: RunOrRuns,
@@ -252,6 +249,7 @@ def compare(
         show(found, Console())
 
 
+@app.command(epilog=REPORT_EXAMPLES, short_help="Write a self-contained HTML report of a run.")
 def report(
     run: RunOrRuns,
     out: Annotated[

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.options import AskedPeer, CheckpointStep, Exact, RunOrRuns, Stages
 from shoal.errors import UserError
 from shoal.launcher.model_source import model_source
@@ -24,10 +25,7 @@ Examples:
 """
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=EXAMPLES, short_help="Serve a run's model through the OpenAI API.")(serve)
-
-
+@app.command(epilog=EXAMPLES, short_help="Serve a run's model through the OpenAI API.")
 def serve(
     run: RunOrRuns,
     port: Annotated[int, typer.Option("--port", min=0, max=65535, help="The TCP port; 0 takes a free one.")] = 8000,

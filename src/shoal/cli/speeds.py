@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.completion import complete_toml
 from shoal.cli.measuring import PROFILE_FILE, named_device
 from shoal.cli.options import AsJson, Overrides, RunOrRuns
@@ -36,11 +37,7 @@ Examples:
 """
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(hidden=True, epilog=OPERATORS_EXAMPLES)(operators)
-    app.command(hidden=True, epilog=ATTAINED_EXAMPLES)(attained)
-
-
+@app.command(hidden=True, epilog=OPERATORS_EXAMPLES)
 def operators(
     job: Annotated[
         Path | None,
@@ -157,6 +154,7 @@ def _errors(curve: Curve) -> dict[str, Any]:
     }
 
 
+@app.command(hidden=True, epilog=ATTAINED_EXAMPLES)
 def attained(
     run: RunOrRuns,
     out: Annotated[Path, typer.Option("--out", help="Cluster file to write.")] = Path("cluster.toml"),

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.completion import complete_toml, complete_topology
 from shoal.cli.descriptions import cluster_text, recipe_text
 from shoal.cli.options import AsJson
@@ -34,10 +35,6 @@ Examples:
   shoal show matrices --workers 2 --set file=w.json
   shoal show fmmd --cluster cluster.toml --bytes "500 MB"
 """
-
-
-def add_to(app: typer.Typer) -> None:
-    app.command("show", short_help="Show a topology, a recipe or a cluster file.", epilog=EXAMPLES)(show_any)
 
 
 def _show_topology(
@@ -91,6 +88,7 @@ def _show_topology(
     echo(to_json(shape_json(shape)) if as_json else "\n".join(shape_lines(shape)))
 
 
+@app.command("show", short_help="Show a topology, a recipe or a cluster file.", epilog=EXAMPLES)
 @wraps(_show_topology)
 def show_any(name: str, *, as_json: bool, **options: Any) -> None:
     from shoal.job import recipes

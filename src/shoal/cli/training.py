@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.completion import complete_lab, complete_toml
 from shoal.cli.launching import launch_and_exit
 from shoal.cli.options import (
@@ -77,13 +78,7 @@ ManagerAddress = Annotated[
 ]
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=TRAIN_EXAMPLES, short_help="Train a job, one process per device.")(train)
-    app.command(
-        epilog=SIMULATE_EXAMPLES, short_help="Simulate a job on a cluster, with real losses and predicted times."
-    )(simulate)
-
-
+@app.command(epilog=TRAIN_EXAMPLES, short_help="Train a job, one process per device.")
 def train(
     job: JobOrRun,
     world: Annotated[
@@ -157,6 +152,7 @@ def train(
     launch_and_exit(spec, as_json=as_json)
 
 
+@app.command(epilog=SIMULATE_EXAMPLES, short_help="Simulate a job on a cluster, with real losses and predicted times.")
 def simulate(
     job: JobOrRun,
     timing: Annotated[

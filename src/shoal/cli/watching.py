@@ -11,6 +11,7 @@ from typing import Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.options import RunOrRuns
 from shoal.utils.terminal import echo
 
@@ -23,10 +24,7 @@ Examples:
 """
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=EXAMPLES, short_help="Follow an active run in a browser or the terminal.")(watch)
-
-
+@app.command(epilog=EXAMPLES, short_help="Follow an active run in a browser or the terminal.")
 def watch(
     run: RunOrRuns,
     port: Annotated[

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal.cli.commands import app
 from shoal.cli.options import AsJson, ModelSize, Overrides, Tokens, Uplink
 from shoal.errors import UserError
 from shoal.launcher.spec import UPLINK
@@ -39,10 +40,7 @@ MOST_WRITTEN = 2500
 """Of the assumed records. More change only the length of the job that `shoal finetune` chooses."""
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command(epilog=EXAMPLES, short_help="Predict how much sooner a run finishes with friends.")(worth)
-
-
+@app.command(epilog=EXAMPLES, short_help="Predict how much sooner a run finishes with friends.")
 def worth(
     model: Annotated[
         str | None, typer.Argument(metavar="[MODEL]", help="A name on the Hugging Face Hub, or a model's folder.")
