@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from shoal.errors import UserError
 from shoal.utils import limits
 from shoal.utils.text import aligned
+from shoal.utils.units import show_bandwidth, show_bytes, show_flops
 
 if TYPE_CHECKING:
     from shoal.cluster import Cluster, Device
@@ -48,7 +49,6 @@ def cluster_text(file: Path, *, as_json: bool) -> str:
 
 
 def _devices(cluster: Cluster) -> list[str]:
-    from shoal.utils.units import show_bytes, show_flops
 
     groups: dict[tuple[str, str, float, float], list[Device]] = {}
     for device in cluster.devices:
@@ -65,7 +65,6 @@ def _devices(cluster: Cluster) -> list[str]:
 
 
 def _hosts(cluster: Cluster) -> list[str]:
-    from shoal.utils.units import show_bandwidth
 
     groups = dict[tuple[float, float, float], list[str]]()
     for host in cluster.hosts.values():

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import socket
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from pathlib import Path
@@ -13,6 +15,7 @@ import typer
 from shoal.cli.commands import app
 from shoal.cli.completion import complete_run, complete_toml
 from shoal.errors import UserError
+from shoal.utils.system import runner
 from shoal.utils.terminal import echo
 from shoal.utils.waiting import waiting
 
@@ -130,7 +133,6 @@ def _printer(as_json: bool) -> Callable[[Finding], None]:
 
 def _test_path(peer: str, show: Callable[[Finding], None]) -> None:
     from shoal.analysis.doctor import check_path, parse_endpoint
-    from shoal.utils.system import runner
 
     with runner() as loop:
         loop.run(check_path(parse_endpoint(peer, key="--peer"), show))
@@ -138,8 +140,6 @@ def _test_path(peer: str, show: Callable[[Finding], None]) -> None:
 
 def _examine(job: Path | None, master: str | None, runs: Path) -> Iterator[Finding]:
     """Yield the findings about this machine. An invalid job or cluster file raises before the first one."""
-    import os
-    import socket
 
     from shoal import job as jobs
     from shoal.analysis import doctor as doctors
@@ -172,12 +172,10 @@ def _examine(job: Path | None, master: str | None, runs: Path) -> Iterator[Findi
 
 def _listen(listen: str, lasting: float | None, as_json: bool) -> None:
     """Answer path tests until Ctrl-C, or for `lasting` seconds."""
-    import os
 
     from shoal.analysis.doctor import serve
     from shoal.analysis.doctor.endpoint import parse_listening
     from shoal.analysis.doctor.network import Network
-    from shoal.utils.system import runner
 
     at = parse_listening(listen, key="--listen")
 

@@ -12,6 +12,8 @@ from shoal.cli.commands import app
 from shoal.cli.options import AsJson, RunOrRuns
 from shoal.errors import UserError
 from shoal.utils.terminal import echo
+from shoal.utils.text import to_json
+from shoal.utils.waiting import waiting
 
 EXAMPLES = """\
 \b
@@ -41,7 +43,6 @@ def explain(
     of all ranks.
     """
     from shoal.analysis.profiled import find
-    from shoal.utils.waiting import waiting
 
     if not (run / "job.toml").is_file() and (traces := [run] if run.is_file() else find(run)):
         _profiled(traces, what_if, as_json=as_json)
@@ -49,7 +50,6 @@ def explain(
     from shoal.analysis.explain import explain as why
     from shoal.analysis.report.explaining import explanation_lines
     from shoal.analysis.report.measured import run_folder
-    from shoal.utils.text import to_json
 
     folder = run_folder(run)
     with waiting("explaining", silent=as_json):
@@ -61,8 +61,6 @@ def _profiled(traces: Sequence[Path], what_if: Sequence[str] | None, *, as_json:
     """Explain torch.profiler traces of another training loop."""
     from shoal.analysis.profiled import read_ranks
     from shoal.analysis.report.explaining import rank_lines, ranks_json
-    from shoal.utils.text import to_json
-    from shoal.utils.waiting import waiting
 
     if what_if:
         hint = "leave it out: only Shoal's own runs can be simulated"

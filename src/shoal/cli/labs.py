@@ -15,9 +15,10 @@ from shoal.cli.commands import Group, app
 from shoal.cli.completion import complete_lab, complete_toml
 from shoal.cli.options import AsJson, ClusterArgument
 from shoal.errors import UserError
+from shoal.utils import units
 from shoal.utils.terminal import echo
 from shoal.utils.text import plural
-from shoal.utils.units import parse_option
+from shoal.utils.units import parse_option, show_bandwidth, show_bytes, show_latency
 
 if TYPE_CHECKING:
     from shoal.simulation.lab import Lab
@@ -84,7 +85,6 @@ def up(
     from shoal import cluster as clusters
     from shoal.simulation.lab import Settings, start
     from shoal.simulation.lab.nat import routers
-    from shoal.utils import units
 
     described = clusters.load(cluster)
     settings = Settings(
@@ -155,7 +155,6 @@ def set_link(
 ) -> None:
     """Change a link while the lab runs."""
     from shoal.simulation.lab import Change
-    from shoal.utils import units
 
     def figure(flag: str, text: str | None, parse: Callable[[object], float]) -> float | None:
         return None if text is None else parse_option(flag, text, parse)
@@ -260,7 +259,6 @@ def _sysctl(text: str) -> tuple[str, str]:
 
 
 def _show(found: Lab) -> None:
-    from shoal.utils.units import show_bandwidth, show_bytes, show_latency
 
     told = found.status()
     echo(f"lab {found.name!r}: up for {told['seconds']:.0f} s, {found.priority} priority")

@@ -12,6 +12,7 @@ from shoal.cli.commands import app
 from shoal.cli.measuring import PROFILE_FILE
 from shoal.cli.options import AsJson, ClusterFile, Overrides, Workers
 from shoal.launcher.job_settings import settled
+from shoal.utils.files import check_target
 from shoal.utils.progress import Tell
 from shoal.utils.terminal import echo
 from shoal.utils.waiting import waiting
@@ -49,7 +50,6 @@ def learn(
     from shoal.analysis.probe.profile import save
     from shoal.planners._profile import Profile, read
     from shoal.runtime.preparation.prepare import load
-    from shoal.utils.files import check_target
 
     check_target(out)
     if out.exists():

@@ -15,6 +15,8 @@ from shoal.cli.commands import app
 from shoal.cli.measuring import PROFILE_FILE, named_device
 from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Recipe, Workers
 from shoal.launcher.job_settings import all_overrides
+from shoal.utils import text
+from shoal.utils.files import check_output, check_target, write_whole
 from shoal.utils.terminal import echo
 from shoal.utils.text import plural
 from shoal.utils.waiting import waiting
@@ -56,7 +58,6 @@ def graph(
     from shoal import job as jobs
     from shoal.analysis.report.graphs import DOT_HEAD, as_dot, layer_lines, op_lines
     from shoal.core import loading
-    from shoal.utils.files import check_output, write_whole
 
     if dot is not None:
         check_output(dot, lambda text: text.startswith(DOT_HEAD), key="--dot")
@@ -100,7 +101,6 @@ def profile(
     from shoal.analysis.probe.profile import profile as measure
     from shoal.planners._profile import Profile, read
     from shoal.runtime.preparation.slots import cluster_of, on_this_machine, with_threads
-    from shoal.utils.files import check_target
 
     loaded = jobs.load(job, all_overrides(job, overrides, recipe=recipe))
     pretrained = loaded.model.pretrained is not None
@@ -136,7 +136,6 @@ def profile(
 
 def _table(timings: Sequence[Timing]) -> list[str]:
     """One row per layer, and a total."""
-    from shoal.utils import text
 
     first = timings[0]
     speed = f"{text.count(first.flops_per_s)}FLOP/s, {text.size(first.bytes_per_s)}/s of memory bandwidth"

@@ -15,6 +15,7 @@ from shoal.cli.commands import app
 from shoal.cli.options import ClusterFile, JobFile, Overrides, Recipe, Workers
 from shoal.errors import UserError
 from shoal.launcher.job_settings import all_overrides, settled
+from shoal.utils.files import check_output, write_whole
 from shoal.utils.progress import Tell
 from shoal.utils.terminal import echo
 from shoal.utils.waiting import Silence, starting, waiting
@@ -78,7 +79,6 @@ def plan(
     from shoal.analysis.report.planning import bucket_line, constants, plan_json, plan_lines
     from shoal.analysis.report.predicting import remarks
     from shoal.runtime.preparation.prepare import load
-    from shoal.utils.files import write_whole
 
     if out is not None:
         _check_out(out)
@@ -119,7 +119,6 @@ def _check_out(out: Path) -> None:
     """Only an earlier plan is replaced, and not the one that a run resumes with."""
     from shoal.core.plan import Plan
     from shoal.runtime.loop.folder import RunFolder
-    from shoal.utils.files import check_output
 
     run = RunFolder(out.parent)
 

@@ -17,6 +17,7 @@ from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Recipe, W
 from shoal.errors import UserError
 from shoal.launcher.job_settings import all_overrides, settled
 from shoal.utils.terminal import echo
+from shoal.utils.text import to_json
 from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
@@ -137,7 +138,6 @@ def predict(
     from shoal.planners import planning
     from shoal.runtime.preparation.checked_plans import located
     from shoal.runtime.preparation.prepare import load
-    from shoal.utils.text import to_json
 
     _check_names(mixings or (), topologies or (), codecs or (), planners or ())
     wanted = Wanted(
@@ -197,7 +197,6 @@ def _by_planner(
 ) -> None:
     from shoal.analysis.predict.planners import candidates
     from shoal.analysis.report.planners import candidate_lines
-    from shoal.utils.text import to_json
 
     with waiting("planning", silent=as_json) as tell:
         job = settled(job, cluster, tell=tell)

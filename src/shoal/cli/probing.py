@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -15,9 +17,11 @@ from shoal.cli.commands import app
 from shoal.cli.completion import complete_toml
 from shoal.errors import UserError
 from shoal.utils import limits
+from shoal.utils.files import check_target, write_whole
 from shoal.utils.terminal import echo
 from shoal.utils.text import plural
-from shoal.utils.units import parse_option
+from shoal.utils.units import byte_count, parse_option
+from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
     from shoal.analysis.probe import Change, Progress, Settings, Survey
@@ -97,7 +101,6 @@ def probe(
             hint = "leave it out"
         raise UserError(problem, key="--lab", hint=hint)
     from shoal.analysis.probe import Settings
-    from shoal.utils.units import byte_count
 
     if fast_links not in ("auto", "always", "never"):
         raise UserError("no such setting", key="--fast-links", value=fast_links, hint="write auto, always or never")
@@ -125,7 +128,6 @@ def _check(
     """Validate the options before measuring. Returns the output path and the ``--update`` and ``--cluster`` files."""
     from shoal import cluster as clusters
     from shoal.analysis.probe.figures import PRECISIONS
-    from shoal.utils.files import check_target
 
     if precision not in PRECISIONS:
         raise UserError("no such precision", key="--precision", value=precision, hint="write float32 or bfloat16")
@@ -165,7 +167,6 @@ def _measure(
     fast_links: str,
 ) -> Survey | None:
     """Measure as one rank of a launcher, or in processes started here. Returns None on ranks other than 0."""
-    import os
 
     from shoal.analysis.probe import measure
     from shoal.analysis.probe.host_facts import gpus
@@ -256,7 +257,6 @@ def _devices(peers: list[str], named: Cluster | None) -> tuple[dict[str, str], d
 def _shown(as_json: bool, *, leads: bool) -> Iterator[Callable[[Progress], None]]:
     """Progress as JSON lines, as a status line on a terminal, or as plain lines."""
     from shoal.utils.console import Console
-    from shoal.utils.waiting import waiting
 
     if not leads:
         yield lambda at: None
@@ -271,11 +271,9 @@ def _shown(as_json: bool, *, leads: bool) -> Iterator[Callable[[Progress], None]
 
 def _finish(survey: Survey, out: Path, old: Cluster | None, precision: str, as_json: bool) -> None:
     """Write the cluster file atomically and summarise it."""
-    from datetime import datetime
 
     from shoal.analysis.probe import as_text, merge, to_cluster
     from shoal.cluster import matrix_text
-    from shoal.utils.files import write_whole
 
     changes: list[Change] = []
     if old is None:

@@ -13,9 +13,10 @@ import typer
 
 from shoal.cli.commands import app
 from shoal.cli.options import AsJson, CheckpointStep, Run, RunOrRuns
+from shoal.utils.signals import StopSignals, unwinding_on_signals
 from shoal.utils.system import command_line
 from shoal.utils.terminal import echo
-from shoal.utils.text import plural
+from shoal.utils.text import plural, to_json
 from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
@@ -66,7 +67,6 @@ def replay(
     from shoal.simulation.jobs import Recording
     from shoal.simulation.jobs import replay as run_again
     from shoal.utils.console import Console
-    from shoal.utils.signals import StopSignals
 
     prepared = read(RunFolder(run))
     logs = {peer: read_events(prepared.folder.events(peer)) for peer in prepared.plan.peers}
@@ -167,8 +167,6 @@ def export(
     of training; for a LoRA run it holds only the peft adapter, unless --merge is given. Loading needs no Shoal.
     """
     from shoal.inference.exporting import export_run
-    from shoal.utils.signals import unwinding_on_signals
-    from shoal.utils.text import to_json
 
     with unwinding_on_signals(), waiting("writing the model", silent=as_json):
         result = export_run(
@@ -238,7 +236,6 @@ def compare(
     from shoal.analysis.report.measured import run_folder, summarise
     from shoal.analysis.report.side_by_side import show
     from shoal.utils.console import Console
-    from shoal.utils.text import to_json
 
     folders = [run_folder(a), run_folder(b)]
     with waiting("reading the logs", silent=as_json):

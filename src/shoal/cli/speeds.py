@@ -13,7 +13,8 @@ from shoal.cli.completion import complete_toml
 from shoal.cli.measuring import PROFILE_FILE, named_device
 from shoal.cli.options import AsJson, Overrides, RunOrRuns
 from shoal.errors import UserError
-from shoal.utils import limits
+from shoal.utils import limits, text
+from shoal.utils.files import check_target, write_whole
 from shoal.utils.terminal import echo
 from shoal.utils.waiting import waiting
 
@@ -85,7 +86,6 @@ def operators(
     from shoal.analysis.profiled import find, learn
     from shoal.core.durations.fit import check_installed
     from shoal.planners._profile import Profile, read
-    from shoal.utils.files import check_target
 
     if job is None and overrides:
         raise UserError("there is no job to change", key="--set", value=overrides[0], hint="name a job file")
@@ -169,8 +169,6 @@ def attained(
     from shoal.analysis.explain import attained as speeds_of
     from shoal.analysis.report.measured import run_folder
     from shoal.runtime.preparation.prepare import read
-    from shoal.utils import text
-    from shoal.utils.files import check_target, write_whole
 
     folder = run_folder(run)
     check_target(out)

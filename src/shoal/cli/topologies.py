@@ -16,8 +16,11 @@ from shoal.cli.descriptions import cluster_text, recipe_text
 from shoal.cli.options import AsJson
 from shoal.errors import UserError
 from shoal.utils import limits
+from shoal.utils.files import Source, check_output, several, write_whole
 from shoal.utils.terminal import echo
-from shoal.utils.units import parse_option
+from shoal.utils.text import to_json
+from shoal.utils.toml import inline
+from shoal.utils.units import byte_count, parse_option
 
 if TYPE_CHECKING:
     from shoal.cluster import Cluster
@@ -69,9 +72,6 @@ def _show_topology(
     from shoal import topology
     from shoal.analysis.report.topologies import DOT_HEAD, shape_dot, shape_json, shape_lines, shape_of
     from shoal.core.network import underlay_of
-    from shoal.utils.files import check_output, write_whole
-    from shoal.utils.text import to_json
-    from shoal.utils.units import byte_count
 
     there = _workers(cluster, workers, islands)
     peers, island = there.peers, {peer: there.island_of(peer) for peer in there.peers}
@@ -136,8 +136,6 @@ def _chosen(name: str, options: list[str]) -> Chosen:
     from pydantic import ValidationError
 
     from shoal.utils import registry
-    from shoal.utils.files import Source, several
-    from shoal.utils.toml import inline
 
     source = Source.parse(f"name = {inline(name)}", file="", overrides=options)
     registry.strategy("topology", name)
