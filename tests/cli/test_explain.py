@@ -175,7 +175,7 @@ def test_no_advice_contradicts_the_planner(
         )
         predicted[name] = json.loads(ran.out)["prediction"]["step_s"]
     assert predicted["1f1b"] > (1 + TOLERANCE) * predicted["zero-bubble"]
-    monkeypatch.setattr("shoal.analysis.explain.Replayer.left", lambda self, case: 0.5)
+    monkeypatch.setattr("shoal.analysis.explain.resimulation.Replayer.left", lambda self, case: 0.5)
     advised = [advice["what"] for advice in json.loads(shoal("explain", run, "--json").out)["advice"]]
     assert "stages planned by op-fence" in advised and "schedule 1f1b" not in advised
 

@@ -11,7 +11,8 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from shoal.analysis.report import JsonLines, Plain, Progress, summarize
+from shoal.analysis.report import Progress, summarize
+from shoal.analysis.report.progress import JsonLines, Plain
 from shoal.analysis.report.speed_up import SpeedUp
 from shoal.launcher import events
 from shoal.launcher.internal.connecting import RELAYED_S, RelayWatch

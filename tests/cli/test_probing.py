@@ -16,7 +16,8 @@ import forks
 from analysis.probe.virtual import made_survey
 from ports import free_port
 from shoal import cluster as clusters
-from shoal.analysis.probe import Progress, Survey
+from shoal.analysis.probe.figures import Survey
+from shoal.analysis.probe.protocol import Progress
 from shoal.cli.main import app
 from shoal.errors import UserError
 
@@ -53,7 +54,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, object]]:
         tell(Progress(done=1, total=1, text="all"))
         return made_survey({"a0": 1, "a1": 1, "x": 1}, SPEEDS)
 
-    monkeypatch.setattr("shoal.analysis.probe.measure", measure)
+    monkeypatch.setattr("shoal.analysis.probe.measure.measure", measure)
     return calls
 
 

@@ -20,7 +20,8 @@ from shoal.utils.terminal import echo
 from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
-    from shoal.analysis.doctor import Endpoint, Finding
+    from shoal.analysis.doctor.endpoint import Endpoint
+    from shoal.analysis.doctor.finding import Finding
 
 EXAMPLES = """\
 \b
@@ -132,7 +133,8 @@ def _printer(as_json: bool) -> Callable[[Finding], None]:
 
 
 def _test_path(peer: str, show: Callable[[Finding], None]) -> None:
-    from shoal.analysis.doctor import check_path, parse_endpoint
+    from shoal.analysis.doctor.endpoint import parse_endpoint
+    from shoal.analysis.doctor.path import check_path
 
     with runner() as loop:
         loop.run(check_path(parse_endpoint(peer, key="--peer"), show))
@@ -140,13 +142,16 @@ def _test_path(peer: str, show: Callable[[Finding], None]) -> None:
 
 def _examine(job: Path | None, master: str | None, runs: Path) -> Iterator[Finding]:
     """Yield the findings about this machine. An invalid job or cluster file raises before the first one."""
-
     from shoal import job as jobs
-    from shoal.analysis import doctor as doctors
-    from shoal.analysis.doctor.clock import Clock
-    from shoal.analysis.doctor.devices import Machine
+    from shoal.analysis.doctor.addresses import check_addresses
+    from shoal.analysis.doctor.clock import Clock, check_clock
+    from shoal.analysis.doctor.devices import Machine, check_devices
+    from shoal.analysis.doctor.endpoint import parse_endpoint
+    from shoal.analysis.doctor.fit import check_job, workers_here
+    from shoal.analysis.doctor.launchers import check_launcher
     from shoal.analysis.doctor.network import Network
-    from shoal.analysis.doctor.system import System
+    from shoal.analysis.doctor.ports import check_ports
+    from shoal.analysis.doctor.system import System, check_system
     from shoal.runtime.preparation.slots import cluster_of, on_this_machine
 
     read = None if job is None else jobs.load(job)
@@ -155,26 +160,25 @@ def _examine(job: Path | None, master: str | None, runs: Path) -> Iterator[Findi
     cluster = None if read is None else cluster_of(read, slots=slots)
     said = master or os.environ.get("MASTER_ADDR") or None
     key = "--master" if master else "MASTER_ADDR"
-    coordinator = doctors.parse_endpoint(said, key=key).host if said else None
+    coordinator = parse_endpoint(said, key=key).host if said else None
 
     machine, host = Machine.here(), socket.gethostname()
-    workers, is_mine = doctors.workers_here(cluster, host) if cluster else ((), False)
+    workers, is_mine = workers_here(cluster, host) if cluster else ((), False)
     needed = len(workers) if is_mine or len({worker.host for worker in workers}) == 1 else 1
-    yield from doctors.check_devices(machine)
-    yield from doctors.check_addresses(Network.here(coordinator, os.environ.get("SHOAL_INTERFACE")))
-    yield from doctors.check_launcher(os.environ)
-    yield from doctors.check_ports(os.environ, needed=max(1, needed))
-    yield from doctors.check_system(System.here(runs), runs)
-    yield from doctors.check_clock(Clock.here())
+    yield from check_devices(machine)
+    yield from check_addresses(Network.here(coordinator, os.environ.get("SHOAL_INTERFACE")))
+    yield from check_launcher(os.environ)
+    yield from check_ports(os.environ, needed=max(1, needed))
+    yield from check_system(System.here(runs), runs)
+    yield from check_clock(Clock.here())
     if read is not None and cluster is not None:
-        yield from doctors.check_job(read.name, cluster, machine, read.run.threads, host=host, world_size=started)
+        yield from check_job(read.name, cluster, machine, read.run.threads, host=host, world_size=started)
 
 
 def _listen(listen: str, lasting: float | None, as_json: bool) -> None:
     """Answer path tests until Ctrl-C, or for `lasting` seconds."""
-
-    from shoal.analysis.doctor import serve
     from shoal.analysis.doctor.endpoint import parse_listening
+    from shoal.analysis.doctor.listener import serve
     from shoal.analysis.doctor.network import Network
 
     at = parse_listening(listen, key="--listen")

@@ -42,12 +42,12 @@ def explain(
     Also breaks down the steps of any other training loop from torch.profiler traces: one file, or a folder with those
     of all ranks.
     """
-    from shoal.analysis.profiled import find
+    from shoal.analysis.profiled.reading import find
 
     if not (run / "job.toml").is_file() and (traces := [run] if run.is_file() else find(run)):
         _profiled(traces, what_if, as_json=as_json)
         return
-    from shoal.analysis.explain import explain as why
+    from shoal.analysis.explain.explanation import explain as why
     from shoal.analysis.report.explaining import explanation_lines
     from shoal.analysis.report.measured import run_folder
 
@@ -59,7 +59,7 @@ def explain(
 
 def _profiled(traces: Sequence[Path], what_if: Sequence[str] | None, *, as_json: bool) -> None:
     """Explain torch.profiler traces of another training loop."""
-    from shoal.analysis.profiled import read_ranks
+    from shoal.analysis.profiled.rank import read_ranks
     from shoal.analysis.report.explaining import rank_lines, ranks_json
 
     if what_if:

@@ -136,7 +136,6 @@ def profile(
 
 def _table(timings: Sequence[Timing]) -> list[str]:
     """One row per layer, and a total."""
-
     first = timings[0]
     speed = f"{text.count(first.flops_per_s)}FLOP/s, {text.size(first.bytes_per_s)}/s of memory bandwidth"
     width = max(len("layer"), *(len(timing.layer) for timing in timings))

@@ -170,7 +170,7 @@ def _timed_here(made: _PlanResult, tell: Tell) -> _PlanResult | None:
 
 
 def _make(before: Job, cluster: Cluster, *, rehearse: bool, tell: Tell) -> _PlanResult:
-    from shoal.analysis.predict.buckets import USUAL, with_bucket
+    from shoal.analysis.predict.buckets.find import USUAL, with_bucket
     from shoal.analysis.predict.planners import fitted, predicted
     from shoal.analysis.predict.policy import chooses_placement, joint_comparison
     from shoal.job import AUTO

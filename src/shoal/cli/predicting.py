@@ -129,9 +129,10 @@ def predict(
 
     Nothing is trained. Each row says whether its step time is simulated or estimated by formula.
     """
-    from shoal.analysis.predict import LIGHTER, Forecasts, Wanted, crossover, forecasts_of
-    from shoal.analysis.predict.choices import Choice
+    from shoal.analysis.predict.choices import LIGHTER, Choice, Wanted
+    from shoal.analysis.predict.crossover import crossover
     from shoal.analysis.predict.dollars import dollars_of, no_prices
+    from shoal.analysis.predict.forecast import Forecasts, forecasts_of
     from shoal.analysis.predict.shortlist import shortlist
     from shoal.analysis.report.predicting import crossover_lines, forecast_lines
     from shoal.analysis.report.shortlist import SWEEP, shortlist_lines

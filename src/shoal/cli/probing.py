@@ -24,7 +24,9 @@ from shoal.utils.units import byte_count, parse_option
 from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
-    from shoal.analysis.probe import Change, Progress, Settings, Survey
+    from shoal.analysis.probe.figures import Settings, Survey
+    from shoal.analysis.probe.merge import Change
+    from shoal.analysis.probe.protocol import Progress
     from shoal.cluster import Cluster
     from shoal.launcher.startup import ForkServer
     from shoal.runtime.processes.external.ranks import RankInfo
@@ -100,7 +102,7 @@ def probe(
             problem = "cannot be used when RANK and WORLD_SIZE are set"
             hint = "leave it out"
         raise UserError(problem, key="--lab", hint=hint)
-    from shoal.analysis.probe import Settings
+    from shoal.analysis.probe.figures import Settings
 
     if fast_links not in ("auto", "always", "never"):
         raise UserError("no such setting", key="--fast-links", value=fast_links, hint="write auto, always or never")
@@ -167,10 +169,8 @@ def _measure(
     fast_links: str,
 ) -> Survey | None:
     """Measure as one rank of a launcher, or in processes started here. Returns None on ranks other than 0."""
-
-    from shoal.analysis.probe import measure
     from shoal.analysis.probe.host_facts import gpus
-    from shoal.analysis.probe.measure import Spec
+    from shoal.analysis.probe.measure import Spec, measure
     from shoal.analysis.probe.one_peer import take_part
     from shoal.cluster import local
     from shoal.runtime.preparation.slots import Slot, threads_each
@@ -214,7 +214,7 @@ def _measure_lab(
     settings: Settings, cluster: Cluster, tell: Callable[[Progress], None], server: ForkServer | None, fast_links: str
 ) -> Survey:
     """Measure a lab's links, with devices paced to the speeds in the cluster file."""
-    from shoal.analysis.probe import measure
+    from shoal.analysis.probe.measure import measure
     from shoal.simulation import lab as labs
 
     peers = list(cluster.peers)
@@ -271,8 +271,8 @@ def _shown(as_json: bool, *, leads: bool) -> Iterator[Callable[[Progress], None]
 
 def _finish(survey: Survey, out: Path, old: Cluster | None, precision: str, as_json: bool) -> None:
     """Write the cluster file atomically and summarise it."""
-
-    from shoal.analysis.probe import as_text, merge, to_cluster
+    from shoal.analysis.probe.describe import as_text, to_cluster
+    from shoal.analysis.probe.merge import merge
     from shoal.cluster import matrix_text
 
     changes: list[Change] = []

@@ -260,7 +260,7 @@ def report(
     killed and active runs, as far as their logs reach.
     """
     from shoal.analysis.report.measured import run_folder
-    from shoal.analysis.report.page import write_page
+    from shoal.analysis.report.page.document import write_page
 
     folder = run_folder(run)
     with waiting("reading the logs", silent=as_json):

@@ -83,7 +83,8 @@ def operators(
     from shoal.analysis.probe.figures import PRECISIONS
     from shoal.analysis.probe.operators import profile_operators
     from shoal.analysis.probe.profile import save
-    from shoal.analysis.profiled import find, learn
+    from shoal.analysis.profiled.operators import learn
+    from shoal.analysis.profiled.reading import find
     from shoal.core.durations.fit import check_installed
     from shoal.planners._profile import Profile, read
 
@@ -166,7 +167,7 @@ def attained(
     Plans and simulations with this file reproduce the run's compute times. Links are left unchanged.
     """
     from shoal import cluster as clusters
-    from shoal.analysis.explain import attained as speeds_of
+    from shoal.analysis.explain.attained import attained as speeds_of
     from shoal.analysis.report.measured import run_folder
     from shoal.runtime.preparation.prepare import read
 

@@ -39,7 +39,8 @@ def watch(
     The page is served to this machine only and opens in its browser. Without a display, as over ssh, the run is shown
     in the terminal unless --port is given. If the run has not started, the command waits for it.
     """
-    from shoal.analysis.report.live import await_run, watch_page, watch_text
+    from shoal.analysis.report.live.terminal import watch_text
+    from shoal.analysis.report.live.watching import await_run, watch_page
     from shoal.analysis.report.measured import run_folder
 
     here = text or as_json or (port is None and not has_screen(os.environ))

@@ -8,8 +8,12 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from shoal.analysis.doctor import Endpoint, Finding, check_path, listener, path, serve
-from shoal.analysis.probe import Settings
+from shoal.analysis.doctor import listener, path
+from shoal.analysis.doctor.endpoint import Endpoint
+from shoal.analysis.doctor.finding import Finding
+from shoal.analysis.doctor.listener import serve
+from shoal.analysis.doctor.path import check_path
+from shoal.analysis.probe.figures import Settings
 
 ALL_OK = dict.fromkeys(("version", "path", "clocks", "reverse path", "bandwidth"), "ok")
 

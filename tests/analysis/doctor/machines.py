@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from shoal.analysis.doctor import Finding
 from shoal.analysis.doctor.devices import Machine
+from shoal.analysis.doctor.finding import Finding
 from shoal.analysis.doctor.network import Network
 from shoal.analysis.doctor.system import Lab, System
 from shoal.utils.devices import GpuInfo

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from analysis.doctor.machines import NETWORK, by_check
-from shoal.analysis.doctor import check_addresses
+from shoal.analysis.doctor.addresses import check_addresses
 from shoal.analysis.doctor.network import Network
 
 

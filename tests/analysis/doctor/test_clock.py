@@ -3,8 +3,7 @@ from __future__ import annotations
 import pytest
 
 from analysis.doctor.machines import by_check
-from shoal.analysis.doctor import check_clock
-from shoal.analysis.doctor.clock import Clock
+from shoal.analysis.doctor.clock import Clock, check_clock
 
 
 @pytest.mark.parametrize(

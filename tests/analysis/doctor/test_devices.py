@@ -5,8 +5,7 @@ from dataclasses import replace
 import pytest
 
 from analysis.doctor.machines import GPU, MACHINE, by_check
-from shoal.analysis.doctor import check_devices
-from shoal.analysis.doctor.devices import Machine, has_nvidia
+from shoal.analysis.doctor.devices import Machine, check_devices, has_nvidia
 from shoal.utils.devices import GpuInfo
 
 

@@ -4,8 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.analysis.doctor import Endpoint, parse_endpoint
-from shoal.analysis.doctor.endpoint import parse_listening
+from shoal.analysis.doctor.endpoint import Endpoint, parse_endpoint, parse_listening
 from shoal.errors import UserError
 
 

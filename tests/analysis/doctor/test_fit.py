@@ -6,8 +6,9 @@ import pytest
 
 from analysis.doctor.machines import GPU, MACHINE
 from shoal import cluster as clusters
-from shoal.analysis.doctor import Finding, check_job
 from shoal.analysis.doctor.devices import Machine
+from shoal.analysis.doctor.finding import Finding
+from shoal.analysis.doctor.fit import check_job
 from shoal.cluster import Cluster
 
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from analysis.doctor.machines import by_check
-from shoal.analysis.doctor import check_launcher
+from shoal.analysis.doctor.launchers import check_launcher
 
 WHERE = {"MASTER_ADDR": "a", "MASTER_PORT": "1"}
 

@@ -10,8 +10,10 @@ import pytest
 import torch
 
 from analysis.doctor.ends import ALL_OK, briefly, findings, listening, states
-from shoal.analysis.doctor import Endpoint, connection, listener, serve
+from shoal.analysis.doctor import connection, listener
 from shoal.analysis.doctor.connection import CALL_BACK, INBOUND, LISTENER, NOTE, OUTBOUND, VERSION, Side, run_test
+from shoal.analysis.doctor.endpoint import Endpoint
+from shoal.analysis.doctor.listener import serve
 from shoal.analysis.probe.bandwidth import CHUNK, FIRST_BYTES, LARGEST_BYTES, STEER, send_chunks
 from shoal.analysis.probe.messages import hear, tell
 from shoal.analysis.probe.ping import PING

@@ -3,7 +3,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from analysis.doctor.machines import NETWORK
-from shoal.analysis.doctor import Endpoint
+from shoal.analysis.doctor.endpoint import Endpoint
 from shoal.analysis.doctor.network import Network
 
 

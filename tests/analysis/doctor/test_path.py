@@ -11,7 +11,9 @@ import pytest
 from analysis.doctor.ends import ALL_OK, briefly, findings, findings_of_a_listener, listening, states
 from ports import free_port
 from shoal import PROTOCOL
-from shoal.analysis.doctor import Endpoint, Finding, connection, listener
+from shoal.analysis.doctor import connection, listener
+from shoal.analysis.doctor.endpoint import Endpoint
+from shoal.analysis.doctor.finding import Finding
 from shoal.analysis.doctor.path import judge_clocks
 from shoal.core.world import World
 from shoal.utils.installation import full_version

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from analysis.doctor.machines import by_check
-from shoal.analysis.doctor import Finding, check_ports
-from shoal.analysis.doctor.ports import PortState, port_state
+from shoal.analysis.doctor.finding import Finding
+from shoal.analysis.doctor.ports import PortState, check_ports, port_state
 
 
 def judged(environment: dict[str, str], states: dict[int, PortState] | None = None, needed: int = 1) -> list[Finding]:

@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from analysis.doctor.machines import SYSTEM, by_check
-from shoal.analysis.doctor import check_system
-from shoal.analysis.doctor.system import Lab, System, try_lab
+from shoal.analysis.doctor.system import Lab, System, check_system, try_lab
 
 
 def test_a_healthy_system_has_nothing_to_mend() -> None:

@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 
 from runtime.worlds.clusters import flat
-from shoal.analysis.explain import Graph, Piece
-from shoal.analysis.explain.graph import REAL_S
+from shoal.analysis.explain.graph import REAL_S, Graph, Piece
 from shoal.core.world import Tag, Work, World, only_bytes
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.trace import Span

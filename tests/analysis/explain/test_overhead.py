@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shoal.analysis.explain import Computation, Graph, Transfer
+from shoal.analysis.explain.graph import Computation, Graph, Transfer
 from shoal.analysis.explain.resimulation import Handling
 
 

@@ -14,9 +14,9 @@ from analysis.predict import made
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.analysis.predict import settle
-from shoal.analysis.predict.buckets import USUAL, with_bucket
 from shoal.analysis.predict.buckets._groups import Groups
 from shoal.analysis.predict.buckets._sums import Sums, groupings
+from shoal.analysis.predict.buckets.find import USUAL, with_bucket
 from shoal.analysis.predict.choices import Choice, plan_of
 from shoal.analysis.predict.formula import REDUCES
 from shoal.analysis.predict.step import step_time

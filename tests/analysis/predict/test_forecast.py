@@ -12,9 +12,10 @@ import soak
 from analysis.predict import made
 from shoal import cluster as clusters
 from shoal import job as jobs
-from shoal.analysis.predict import crossover, forecast, forecasts_of, settle
+from shoal.analysis.predict import forecast, settle
 from shoal.analysis.predict.choices import EVERY_STEP, Choice, Wanted, choices, plan_of
-from shoal.analysis.predict.crossover import relinked
+from shoal.analysis.predict.crossover import crossover, relinked
+from shoal.analysis.predict.forecast import forecasts_of
 from shoal.analysis.predict.step import formula_of
 from shoal.core.plan import Sync
 from shoal.errors import UserError

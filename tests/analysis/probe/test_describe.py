@@ -8,8 +8,10 @@ import pytest
 from analysis.probe.virtual import made_survey, survey_in_virtual_time
 from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
-from shoal.analysis.probe import Survey, as_text, find_islands, to_cluster
+from shoal.analysis.probe.describe import as_text, to_cluster
+from shoal.analysis.probe.figures import Survey
 from shoal.cluster import Links
+from shoal.cluster.islands import find_islands
 
 HOSTS = {"a0": 1, "a1": 2, "b0": 1, "b1": 1, "c0": 1}
 

@@ -7,8 +7,10 @@ import pytest
 import forks
 from ports import free_port
 from shoal import cluster as clusters
-from shoal.analysis.probe import Progress, Settings, as_text, measure, to_cluster
-from shoal.analysis.probe.measure import Spec
+from shoal.analysis.probe.describe import as_text, to_cluster
+from shoal.analysis.probe.figures import Settings
+from shoal.analysis.probe.measure import Spec, measure
+from shoal.analysis.probe.protocol import Progress
 from shoal.errors import ShoalError
 
 pytestmark = pytest.mark.system

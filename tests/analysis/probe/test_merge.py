@@ -7,8 +7,9 @@ import pytest
 
 from analysis.probe.virtual import made_survey
 from shoal import cluster as clusters
-from shoal.analysis.probe import Survey, as_text, merge
-from shoal.analysis.probe.figures import Figure
+from shoal.analysis.probe.describe import as_text
+from shoal.analysis.probe.figures import Figure, Survey
+from shoal.analysis.probe.merge import merge
 from shoal.cluster import Cluster
 from shoal.errors import UserError
 

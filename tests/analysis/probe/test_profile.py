@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from shoal import job as jobs
-from shoal.analysis.probe import Progress
 from shoal.analysis.probe.profile import Asked, profile, save, time_layers
+from shoal.analysis.probe.protocol import Progress
 from shoal.core import loading
 from shoal.core.graph.operators.capture import Captured
 from shoal.core.graph.operators.program import Program

@@ -12,8 +12,9 @@ import soak
 from analysis.probe.virtual import survey_in_virtual_time
 from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
-from shoal.analysis.probe import About, Progress, Settings, Survey
+from shoal.analysis.probe.figures import About, Settings, Survey
 from shoal.analysis.probe.places import arrange
+from shoal.analysis.probe.protocol import Progress
 from shoal.cluster import Cluster
 from shoal.errors import UserError
 from shoal.simulation.virtual.faults import Jitter

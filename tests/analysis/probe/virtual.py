@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from shoal.analysis.probe import About, Progress, Settings, Survey, survey
+from shoal.analysis.probe.figures import About, Settings, Survey
+from shoal.analysis.probe.protocol import Progress, survey
 from shoal.cluster import Cluster
 from shoal.core.world import World
 from shoal.simulation.virtual.faults import Jitter

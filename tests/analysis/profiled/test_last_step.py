@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from analysis.profiled.test_profiled import written, x
-from shoal.analysis.profiled import read, read_ranks
+from shoal.analysis.profiled.rank import read, read_ranks
 from shoal.errors import UserError
 
 

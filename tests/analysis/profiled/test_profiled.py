@@ -12,7 +12,10 @@ import pytest
 import torch
 
 from cli.conftest import Ran
-from shoal.analysis.profiled import events, find, learn, points, read, read_ranks, recording
+from shoal.analysis.profiled import recording
+from shoal.analysis.profiled.operators import learn, points
+from shoal.analysis.profiled.rank import read, read_ranks
+from shoal.analysis.profiled.reading import events, find
 from shoal.core.durations import Sizes
 from shoal.errors import UserError
 

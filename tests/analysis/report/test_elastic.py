@@ -13,12 +13,12 @@ import pytest
 from rich.console import Console
 
 from shoal import cluster as clusters
-from shoal.analysis.explain import explain
 from shoal.analysis.explain.epochs import epochs_of
+from shoal.analysis.explain.explanation import explain
 from shoal.analysis.report.explaining import explanation_lines
-from shoal.analysis.report.live import Follower, watch_text
-from shoal.analysis.report.live.terminal import _details
-from shoal.analysis.report.page import gather
+from shoal.analysis.report.live.following import Follower
+from shoal.analysis.report.live.terminal import _details, watch_text
+from shoal.analysis.report.page.content import gather
 from shoal.analysis.report.page.document import charts, parts
 from shoal.analysis.steps import StepTable
 from shoal.cli.main import main

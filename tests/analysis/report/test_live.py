@@ -15,9 +15,11 @@ from typing import Any
 
 import pytest
 
-from shoal.analysis.report.live import Follower, Server, Shown, await_run
-from shoal.analysis.report.live.server import allowed
-from shoal.analysis.report.page import gather
+from shoal.analysis.report.live.following import Follower
+from shoal.analysis.report.live.server import Server, allowed
+from shoal.analysis.report.live.shown import Shown
+from shoal.analysis.report.live.watching import await_run
+from shoal.analysis.report.page.content import gather
 from shoal.analysis.report.page.document import charts, parts
 from shoal.errors import UserError
 from shoal.runtime.preparation.prepare import prepare

@@ -12,10 +12,11 @@ from typing import Any
 
 import pytest
 
-from shoal.analysis.explain import explain
+from shoal.analysis.explain.explanation import explain
 from shoal.analysis.report.explaining import explanation_lines
-from shoal.analysis.report.page import document, gather, write_page
 from shoal.analysis.report.page.charts import kept
+from shoal.analysis.report.page.content import gather
+from shoal.analysis.report.page.document import document, write_page
 from shoal.analysis.report.page.element import html, tag
 from shoal.analysis.report.summary import Summary
 from shoal.data.accounting import Accounting, Place

@@ -8,7 +8,8 @@ import pytest
 
 from analysis.predict import made
 from shoal import cluster as clusters
-from shoal.analysis.predict import Forecasts, Wanted, forecasts_of
+from shoal.analysis.predict.choices import Wanted
+from shoal.analysis.predict.forecast import Forecasts, forecasts_of
 from shoal.analysis.report.predicting import forecast_lines
 
 FAR = """

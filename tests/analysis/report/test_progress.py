@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from shoal.analysis.report import JsonLines, Live, Plain, Progress, display
-from shoal.analysis.report.progress import json_line
+from shoal.analysis.report import Live, Progress, display
+from shoal.analysis.report.progress import JsonLines, Plain, json_line
 from shoal.runtime.worker import Report
 
 REPORTS = [

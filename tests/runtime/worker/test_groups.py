@@ -12,7 +12,8 @@ from torch import Tensor
 
 from runtime.worker.pipelines import largest_difference, trained
 from shoal import cluster as clusters
-from shoal.analysis.predict import Wanted, forecasts
+from shoal.analysis.predict.choices import Wanted
+from shoal.analysis.predict.forecast import forecasts
 from shoal.core import loading
 from shoal.core.plan import Plan, Sync
 from shoal.data import step_samples

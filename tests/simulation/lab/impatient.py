@@ -1,7 +1,8 @@
 """Shoal's command line, with link tests that measure briefly and soon give up a connection."""
 
 from shoal.analysis.doctor import connection, listener, path
-from shoal.analysis.probe import Settings, pairs
+from shoal.analysis.probe import pairs
+from shoal.analysis.probe.figures import Settings
 from shoal.cli.main import main
 
 if __name__ == "__main__":

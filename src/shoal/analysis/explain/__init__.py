@@ -5,21 +5,3 @@ and transfers gives the critical path, a sequence of `Piece`s that together last
 simulates the run again with the recorded durations. `advise` does so with one change at a time, and `asked` parses a
 change that the user requests. `attained` turns the recorded durations into device speeds for later predictions.
 """
-
-from shoal.analysis.explain.attained import attained
-from shoal.analysis.explain.causes import Cause, Worker
-from shoal.analysis.explain.explanation import Answer, Explanation, explain
-from shoal.analysis.explain.graph import Computation, Graph, Piece, Transfer
-
-__all__ = [
-    "Answer",
-    "Cause",
-    "Computation",
-    "Explanation",
-    "Graph",
-    "Piece",
-    "Transfer",
-    "Worker",
-    "attained",
-    "explain",
-]

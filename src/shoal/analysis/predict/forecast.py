@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal
 
-from shoal.analysis.predict.buckets import find, with_bucket
+from shoal.analysis.predict.buckets.find import find, with_bucket
 from shoal.analysis.predict.buckets.fusion import with_fusion
 from shoal.analysis.predict.choices import (
     NEAR,

@@ -21,8 +21,6 @@ from shoal.utils.imports import module_command
 STOP_GRACE = 2.0
 """Grace period in seconds after Ctrl-C. Peers exit immediately unless they are stuck in a call."""
 
-__all__ = ["Progress", "Spec", "measure"]
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Spec:

@@ -3,9 +3,3 @@
 `find` lists the traces at a path, `read` and `read_ranks` give each rank's time breakdown, `points` its operator
 timings, and `learn` fits curves that extrapolate these to other sizes. Files are streamed, so they may have any size.
 """
-
-from shoal.analysis.profiled.operators import learn, points
-from shoal.analysis.profiled.rank import Rank, read, read_ranks
-from shoal.analysis.profiled.reading import events, find
-
-__all__ = ["Rank", "events", "find", "learn", "points", "read", "read_ranks"]

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any
 
-from shoal.analysis.explain import Answer, Explanation, Worker
-from shoal.analysis.profiled import Rank
+from shoal.analysis.explain.causes import Worker
+from shoal.analysis.explain.explanation import Answer, Explanation
+from shoal.analysis.profiled.rank import Rank
 from shoal.analysis.report.tables import LEAST, cause_table, layer_table
 from shoal.utils import text
 from shoal.utils.text import Table, clock, plural

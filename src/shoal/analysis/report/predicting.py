@@ -5,9 +5,9 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Iterator, Sequence
 
-from shoal.analysis.predict import Crossover, Forecast, Forecasts
 from shoal.analysis.predict.advice import Suggestion, advice, advised, of_the_job
-from shoal.analysis.predict.forecast import Objective, best_alone
+from shoal.analysis.predict.crossover import Crossover
+from shoal.analysis.predict.forecast import Forecast, Forecasts, Objective, best_alone
 from shoal.analysis.predict.step import formula_of
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan

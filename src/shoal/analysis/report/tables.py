@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from shoal.analysis.explain import Cause
+from shoal.analysis.explain.causes import Cause
 from shoal.analysis.explain.epochs import Epoch
 from shoal.utils.text import Bar, Table, clock
 from shoal.utils.units import show_share

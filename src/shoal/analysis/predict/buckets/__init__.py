@@ -5,7 +5,3 @@ bucket gets its own size: the optima of a simplified model (`_chain`, after dPRO
 DisCo). For other algorithms all buckets have one size. The finalists are simulated together with the default size, so
 the result is never predicted to be slower than the default.
 """
-
-from shoal.analysis.predict.buckets.find import USUAL, find, with_bucket
-
-__all__ = ["USUAL", "find", "with_bucket"]

@@ -11,12 +11,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from shoal.analysis.explain import Cause, Piece
-from shoal.analysis.explain.causes import causes_of, critical_path_of
+from shoal.analysis.explain.causes import Cause, causes_of, critical_path_of
 from shoal.analysis.explain.elastic import remote_totals
 from shoal.analysis.explain.epochs import Epoch, epochs_of, last_trained, waiting_for
+from shoal.analysis.explain.graph import Piece
 from shoal.analysis.explain.recorded import Recorded, mean_step, recorded, recorded_locally
-from shoal.analysis.predict import at_once
+from shoal.analysis.predict.step import at_once
 from shoal.analysis.report.compare import Figures, Worker, figures
 from shoal.analysis.report.measured import RUNNING, Measured, logs_of, summarise
 from shoal.analysis.report.memory import Excess, above_plan

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from xml.etree.ElementTree import Element
 
-from shoal.analysis.explain import Piece
+from shoal.analysis.explain.graph import Piece
 from shoal.analysis.explain.recorded import Recorded
 from shoal.analysis.report.page.content import Why
 from shoal.analysis.report.page.element import tag
