@@ -32,8 +32,9 @@ from typing import Any
 
 from worth import MODEL, as_flags, shoal
 
-from shoal.analysis.predict.worth import worth_of_devices
+from shoal.analysis.predict.worth import replica_decisions
 from shoal.core import loading, resolution
+from shoal.runtime.preparation.arrangement import Arranger
 from shoal.runtime.preparation.prepare import load
 
 EIGHT_RECORDS_S = {"t4": 7.7, "3060": 5.4, "3090": 1.9, "4090": 0.83}
@@ -165,9 +166,14 @@ def predicted(folder: Path, name: str) -> float:
     """The worth of the run `name`, as `shoal worth` would predict it from its job and its cluster file."""
     with resolution.resolving():
         job, cluster = load(folder / "hosted.toml", (), folder / f"{name}-cluster.toml", None)
-        worth = worth_of_devices(loading.with_steps(job), cluster)
-    assert worth is not None
-    return worth
+        job = loading.with_steps(job)
+        arrangement = Arranger(job, elsewhere=True).whole(job, cluster)
+        assert arrangement is not None
+        replicas = {each.device.name: replace(arrangement, replicas=(each,)) for each in arrangement.replicas}
+        alone, together = replica_decisions(replicas, cluster)
+    assert alone.order is not None
+    assert together.order is not None
+    return alone.order.choice.cost_s / together.order.choice.cost_s
 
 
 def cards_of(group: str) -> Iterator[str]:

@@ -133,10 +133,9 @@ def _check_out(out: Path) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _PlanResult:
-    """A plan, with the job as written (`before`) and as planned. `usual_s` is the step time with the default bucket
-    size, if bucket sizes were tuned. There is a `comparison` if a policy has chosen the placement."""
+    """A plan, with the job as planned. `usual_s` is the step time with the default bucket size, if bucket sizes were
+    tuned. There is a `comparison` if a policy has chosen the placement."""
 
-    before: Job
     job: Job
     cluster: Cluster
     plan: Plan
@@ -184,9 +183,7 @@ def _make(before: Job, cluster: Cluster, *, rehearse: bool, tell: Tell) -> _Plan
         comparison = located(before, partial(joint_comparison, before, cluster, tell, rehearse=rehearse))
     job = settled(before if comparison is None else comparison.job, cluster, tell=tell)
     found = located(job, lambda: fitted(job, cluster, rehearse=rehearse, progress=partial(tell, 0, 0)))
-    made = _PlanResult(
-        before=before, job=found.job, cluster=cluster, plan=found.plan, notes=found.notes, comparison=comparison
-    )
+    made = _PlanResult(job=found.job, cluster=cluster, plan=found.plan, notes=found.notes, comparison=comparison)
     if rehearse and job.model.pretrained is not None and (timed := _timed_here(made, tell)) is not None:
         return timed
     if before.mixing.bucket != AUTO:

@@ -246,12 +246,16 @@ def test_keys_that_a_policy_would_ignore_are_refused(tmp_path: Path, override: s
         jobs.load(tmp_path / "job.toml", [override])
 
 
-def test_the_chart_varies_links_between_islands_alone(tmp_path: Path, on: clusters.Cluster) -> None:
+def test_the_chart_varies_links_between_islands_alone(
+    tmp_path: Path, on: clusters.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     slow = relinked(on, 0.08, 1e6)
     assert slow.link("x-0", "x-1") == on.link("x-0", "x-1")
     assert (slow.link("x-0", "y-0").latency_s, slow.link("x-0", "y-0").bandwidth_bytes_per_s) == (0.08, 1e6)
     plan = made.plan(on, (300_000,), **PLANNED)
-    chart = crossover(made.job(tmp_path), on, plan, latencies=(1e-3, 0.08), bandwidths=(1e6, 1e9))
+    monkeypatch.setattr("shoal.analysis.predict.crossover.LATENCIES", (1e-3, 0.08))
+    monkeypatch.setattr("shoal.analysis.predict.crossover.BANDWIDTHS", (1e6, 1e9))
+    chart = crossover(made.job(tmp_path), on, plan)
     assert len(chart.cells) == 4 and all(cell.gain > 0 and cell.best.mixing == "gossip" for cell in chart.cells)
     by = {(cell.latency_s, cell.bandwidth_bytes_per_s): cell.gain for cell in chart.cells}
     assert by[1e-3, 1e6] > by[1e-3, 1e9]

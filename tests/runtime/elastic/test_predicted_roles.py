@@ -13,7 +13,7 @@ from runtime.worker.test_adaptive import RUN, plan_of, train
 from runtime.worker.test_pooled_faults import CLUSTER
 from runtime.worker.test_pooled_faults import RUN as POOL
 from runtime.worker.test_slow_uplinks import PARAMETERS, STEP_S, WIDER, B, C
-from shoal.analysis.predict.worth import Homes, predict_worth, worth_of_devices
+from shoal.analysis.predict.worth import Homes, predict_worth
 from shoal.cluster.cards import ATTAINED, Card
 from shoal.runtime.elastic.decision import Role, decide
 from shoal.runtime.elastic.meeting import ROLES, digest
@@ -99,13 +99,6 @@ def test_a_run_and_its_prediction_say_when_their_cost_in_loss_is_extrapolated(ma
     prediction = predict_worth(job, [CARDS[-1]] * 2, UPLINK, may_quantise=False)
     assert prediction.unmeasured == ["gradients in fp16"]
     assert played.reports("step")[-1]["unmeasured"] == prediction.unmeasured
-
-
-def test_devices_are_worth_as_much_as_the_cards_that_they_describe(job):
-    group = [CARDS[2], CARDS[2], CARDS[1]]
-    expected = predict_worth(job, group, 10 * UPLINK, may_quantise=False).worth
-    assert expected > 1.5
-    assert worth_of_devices(job, Homes(job, 10 * UPLINK).cluster(group)) == pytest.approx(expected, rel=0.01)
 
 
 def replayed(simulation, held_type, rules):

@@ -13,7 +13,7 @@ from torch import Tensor
 from runtime.worker.pipelines import largest_difference, trained
 from shoal import cluster as clusters
 from shoal.analysis.predict.choices import Wanted
-from shoal.analysis.predict.forecast import forecasts
+from shoal.analysis.predict.forecast import forecasts_of
 from shoal.core import loading
 from shoal.core.plan import Plan, Sync
 from shoal.data import step_samples
@@ -78,7 +78,8 @@ def test_a_job_names_the_mixing_of_some_parameters(make_job: Callable[..., Job])
 
 def test_predictions_compare_mixings_beside_the_groups(make_job: Callable[..., Job]) -> None:
     job = make_job("mixing.group=[{parameters='embed.*', name='direct-all-reduce'}]")
-    actual = forecasts(job, clusters.local(WORKERS), wanted=Wanted(mixings=["all-reduce", "local-sgd"]))
+    cluster = clusters.local(WORKERS)
+    actual = forecasts_of(job, cluster, planning.plan(job, cluster), wanted=Wanted(mixings=["all-reduce", "local-sgd"]))
     assert [each.choice.mixing for each in actual.all if each.source == "rehearsal"] == ["all-reduce", "local-sgd"]
     assert not actual.refused
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import torch
 
@@ -20,10 +20,10 @@ from shoal.inference.answering import ModelSource
 from shoal.inference.local_model import LocalModel
 from shoal.job import published
 from shoal.models.losses import class_logits
+from shoal.utils.progress import Tell
 
 LIMIT = 2000
 BATCH = 16
-Tell = Callable[[int, int, str], None]
 
 
 def evaluate(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from itertools import islice
@@ -28,6 +28,7 @@ from shoal.rewards.functions import RewardFailed, RewardFunctions
 from shoal.runtime.loop.chat_session import missing_base
 from shoal.runtime.rollouts.scoring import call_for, trainer_state
 from shoal.tasks._base import Question
+from shoal.utils.progress import Tell
 from shoal.utils.text import plural
 
 LIMIT = 200
@@ -38,7 +39,6 @@ LOOP_TOKENS = 16
 LOOPS = 3
 """An answer is stuck if it has written its last `LOOP_TOKENS` this often."""
 Scores = dict[str, dict[str, Score]]
-Tell = Callable[[int, int, str], None]
 
 
 @dataclass(slots=True)

@@ -54,8 +54,7 @@ class Samples:
 
 def run_corpus(job: Job) -> Corpus:
     """The data of the run itself."""
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", Notice)  # the run has shown them
+    with warnings.catch_warnings(action="ignore", category=Notice):  # the run has shown them
         return loading.load_corpus(job)
 
 

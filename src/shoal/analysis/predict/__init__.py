@@ -1,6 +1,6 @@
 """Predict a job's step time, communication overlap and price under each synchronisation algorithm.
 
-`step_time` predicts one plan, `forecasts` compares all algorithms, and `settle` applies a policy.
+`step_time` predicts one plan, `forecasts_of` compares all algorithms, and `settle` applies a policy.
 `crossover` finds the link speeds at which gossip beats all-reduce, and `advice` suggests settings for a job that
 switches to gossip. `shoal.analysis.predict.planners` compares planners in the same way.
 """

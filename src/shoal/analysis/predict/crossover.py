@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from shoal.analysis.predict.choices import Choice, Wanted, choices, plan_of, shape_of
-from shoal.analysis.predict.forecast import Progress
 from shoal.analysis.predict.formula import REDUCES, formula
 from shoal.analysis.predict.workload import Workload
 from shoal.cluster import Cluster, Link
@@ -17,6 +16,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.simulation.jobs.simulate import jitter
 from shoal.simulation.jobs.steady_state import measured_steps
+from shoal.utils.progress import Tell
 from shoal.utils.units import show_bandwidth, show_latency
 
 BANDWIDTHS = tuple(bits / 8 for bits in (10e6, 30e6, 100e6, 300e6, 1e9, 3e9, 10e9))
@@ -62,15 +62,7 @@ class Crossover:
         }
 
 
-def crossover(
-    job: Job,
-    cluster: Cluster,
-    plan: Plan,
-    *,
-    latencies: Sequence[float] = LATENCIES,
-    bandwidths: Sequence[float] = BANDWIDTHS,
-    progress: Progress = lambda done, total, what: None,
-) -> Crossover:
+def crossover(job: Job, cluster: Cluster, plan: Plan, *, progress: Tell = lambda done, total, what: None) -> Crossover:
     """Compare both all-reduces with gossip on `cluster`, for a grid of links between its islands.
 
     With a single island, the links between hosts are varied. Host bandwidth limits are raised to match faster links.
@@ -88,10 +80,10 @@ def crossover(
         raise UserError("no decentralised algorithm to compare with", key="--chart", hint="leave it out")
     cells, central = [], [Choice(mixing=name) for name in REDUCES]
     compared = [*((choice, plan_of(job, cluster, plan, choice)) for choice in central), *known]
-    for latency in latencies:
-        for bandwidth in bandwidths:
+    for latency in LATENCIES:
+        for bandwidth in BANDWIDTHS:
             next_one = f"{show_latency(latency)}, {show_bandwidth(bandwidth)}"
-            progress(len(cells), len(latencies) * len(bandwidths), next_one)
+            progress(len(cells), len(LATENCIES) * len(BANDWIDTHS), next_one)
             there = relinked(cluster, latency, bandwidth)
             work = Workload.of(job, there, plan)
             made = {}

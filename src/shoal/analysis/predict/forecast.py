@@ -6,9 +6,9 @@ The step time comes from a short timing-only simulation of the workers' own code
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from shoal.analysis.predict.buckets.find import find, with_bucket
@@ -29,28 +29,25 @@ from shoal.analysis.predict.formula import HIDDEN, Formula
 from shoal.analysis.predict.policy import with_policy
 from shoal.analysis.predict.step import How, formula_of, step_time
 from shoal.cluster import Cluster
-from shoal.core import loading
 from shoal.core.plan import Plan, Prediction
 from shoal.core.world import Peer
 from shoal.errors import UserError
 from shoal.job import AUTO, Job
-from shoal.planners import planning
 from shoal.planners._fusion import with_measured_gain
 from shoal.simulation.jobs.steady_state import LONGEST, rhythm, rhythm_of
+from shoal.utils.progress import Tell
 from shoal.utils.text import clock
 
 Objective = Literal["time", "dollars"]
-Progress = Callable[[int, int, str], None]
-"""``progress(done, total, next)``."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, init=False)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Forecast:
     """The prediction for one synchronisation algorithm.
 
     Args:
         formula: None if the algorithm has no formula.
-        prediction: the step time and its source; by default from `rehearsed_s`, else from the formula.
+        prediction: the step time and its source.
         sent_bytes: per step, by all workers.
         every: steps between exchanges; more than 1 if workers take local steps.
         dollars: per step; None if the cluster file has no prices.
@@ -63,30 +60,6 @@ class Forecast:
     sent_bytes: float
     every: int
     dollars: float | None
-
-    def __init__(
-        self,
-        *,
-        choice: Choice,
-        formula: Formula | None,
-        compute_s: float,
-        sent_bytes: float,
-        every: int,
-        dollars: float | None,
-        prediction: Prediction | None = None,
-        rehearsed_s: float | None = None,
-    ) -> None:
-        if rehearsed_s is not None:
-            prediction = Prediction(step_s=rehearsed_s, source="rehearsal", loads={})
-        elif prediction is None:
-            if formula is None:
-                raise TypeError("a forecast needs a prediction, rehearsed_s or a formula")
-            prediction = Prediction(
-                step_s=formula.step_s, source="formula" if formula.sharp else "rough formula", loads={}
-            )
-        values = (choice, formula, prediction, compute_s, sent_bytes, every, dollars)
-        for known, value in zip(fields(self), values, strict=True):
-            object.__setattr__(self, known.name, value)
 
     @property
     def step_s(self) -> float:
@@ -202,30 +175,6 @@ class Forecasts:
         return min(fit, key=lambda each: each.cost(objective))
 
 
-def forecasts(
-    job: Job,
-    cluster: Cluster,
-    *,
-    rehearse: bool = True,
-    wanted: Wanted | None = None,
-    loaded: loading.LoadedJob | None = None,
-    progress: Progress = lambda done, total, what: None,
-) -> Forecasts:
-    """Predict a data-parallel job under every synchronisation algorithm that it could use.
-
-    Args:
-        rehearse: simulate the step time; otherwise use the formula, where there is one.
-        wanted: restricts the comparison.
-        progress: called with (choices done, total, the next choice).
-
-    Raises:
-        UserError: the job cannot be planned.
-    """
-    base = Choice(mixing="all-reduce").job(job)
-    plan = planning.plan(base, cluster, loaded=loaded)
-    return forecasts_of(job, cluster, plan, rehearse=rehearse, wanted=wanted, progress=progress)
-
-
 def forecasts_of(
     job: Job,
     cluster: Cluster,
@@ -233,9 +182,15 @@ def forecasts_of(
     *,
     rehearse: bool = True,
     wanted: Wanted | None = None,
-    progress: Progress = lambda done, total, what: None,
+    progress: Tell = lambda done, total, what: None,
 ) -> Forecasts:
-    """`forecasts` for an existing data-parallel plan, whose own algorithm is ignored."""
+    """Predict a data-parallel `plan` under every synchronisation algorithm that `job` could use. Its own is ignored.
+
+    Args:
+        rehearse: simulate the step time; otherwise use the formula, where there is one.
+        wanted: restricts the comparison.
+        progress: called with (choices done, total, the next choice).
+    """
     how: How = "rehearsal" if rehearse else "formula"
     looked = _Collector(job, cluster, plan, how, progress)
     asked, wanted = list(choices(job, wanted)), wanted or Wanted()
@@ -273,7 +228,7 @@ class _Interrupted(Exception):
 class _Collector:
     """Collects forecasts by position, predicting equivalent choices only once."""
 
-    def __init__(self, job: Job, cluster: Cluster, plan: Plan, how: How, progress: Progress) -> None:
+    def __init__(self, job: Job, cluster: Cluster, plan: Plan, how: How, progress: Tell) -> None:
         self._job, self._cluster, self._plan, self._progress = job, cluster, plan, progress
         self._how: How = how
         self._known: dict[Any, Forecast] = {}
@@ -333,11 +288,11 @@ def best_alone(job: Job, cluster: Cluster, plan: Plan) -> Mapping[Objective, tup
     return {"time": fastest, "dollars": cheapest}
 
 
-def settle(job: Job, cluster: Cluster, *, progress: Progress = lambda done, total, what: None) -> Job:
+def settle(job: Job, cluster: Cluster, *, progress: Tell = lambda done, total, what: None) -> Job:
     """Resolve ``mixing.policy``, and an "auto" fusion and bucket size.
 
     Args:
-        progress: as in `forecasts`.
+        progress: as in `forecasts_of`.
 
     Raises:
         UserError: the job cannot be planned, or it minimises dollars and there are no prices.

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from shoal.analysis.predict.dollars import dollars_of, no_prices
-from shoal.analysis.predict.forecast import Objective, Progress
+from shoal.analysis.predict.forecast import Objective
 from shoal.analysis.predict.step import estimated, step_time
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan, Prediction
@@ -17,6 +17,7 @@ from shoal.job import AUTO, Job
 from shoal.planners import planning, tried
 from shoal.planners._experience import Guess, guesses
 from shoal.simulation.jobs import judge
+from shoal.utils.progress import Tell
 
 ASKING = (AUTO, "metainf")
 """Planners that delegate to others."""
@@ -127,7 +128,7 @@ def candidates(
     names: Sequence[str] = (),
     *,
     rehearse: bool = True,
-    progress: Progress = lambda done, total, what: None,
+    progress: Tell = lambda done, total, what: None,
 ) -> Candidates:
     """The plans of these planners. "auto", the default, means those that it runs, the job's own and data-parallel.
 

@@ -18,7 +18,7 @@ A candidate is not simulated if its computation or its bytes alone make it slowe
 from __future__ import annotations
 
 import glob
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate
@@ -43,8 +43,7 @@ from shoal.planners._whole_replicas import StepBounds, bucket_sizes
 from shoal.planners.joint import Comparison, compare
 from shoal.simulation.jobs.evaluator import judge, rehearsed
 from shoal.simulation.jobs.steady_state import CROWDED, messages
-
-Progress = Callable[[int, int, str], None]
+from shoal.utils.progress import Tell
 
 MARGIN = 0.005
 """A candidate must be faster by this fraction to replace an earlier one, which is simpler or more exact."""
@@ -80,7 +79,7 @@ class Policy:
 class Search:
     """The search for one job. `plan` is data parallel, and has one bucket per parameter."""
 
-    def __init__(self, job: Job, cluster: Cluster, plan: Plan, progress: Progress = lambda *_: None) -> None:
+    def __init__(self, job: Job, cluster: Cluster, plan: Plan, progress: Tell = lambda *_: None) -> None:
         self._job, self._cluster, self.plan, self._progress = job, cluster, plan, progress
         self._numel = {single.slices[0].name: single.slices[0].numel for single in plan.blocks}
         self._total = sum(self._numel.values()) or 1
@@ -246,7 +245,7 @@ def _is_divisible(policy: Policy) -> bool:
     return isinstance(method, Gradients) and method.codec != "none" and not method.late and not policy.apart
 
 
-def search_of(job: Job, cluster: Cluster, progress: Progress = lambda *_: None) -> Search:
+def search_of(job: Job, cluster: Cluster, progress: Tell = lambda *_: None) -> Search:
     """The search for a data-parallel `job` on several devices.
 
     Raises:
@@ -261,7 +260,7 @@ def chooses_placement(job: Job, cluster: Cluster) -> bool:
     return job.mixing.undecided and job.plan.name == AUTO and len(cluster.peers) > 1
 
 
-def joint_comparison(job: Job, cluster: Cluster, progress: Progress, *, rehearse: bool = True) -> Comparison:
+def joint_comparison(job: Job, cluster: Cluster, progress: Tell, *, rehearse: bool = True) -> Comparison:
     """For a job that `chooses_placement`. Raises `UserError` if it cannot be planned."""
     if not rehearse:
         return compare(job, cluster, judge=None, progress=partial(progress, 0, 0))
@@ -269,7 +268,7 @@ def joint_comparison(job: Job, cluster: Cluster, progress: Progress, *, rehearse
     return compare(job, cluster, judge=judge, refiner_of=refiner_of, progress=partial(progress, 0, 0))
 
 
-def with_policy(job: Job, cluster: Cluster, *, progress: Progress = lambda *_: None) -> Job:
+def with_policy(job: Job, cluster: Cluster, *, progress: Tell = lambda *_: None) -> Job:
     """`job` with the settings that its ``mixing.policy`` chooses, and the reason for them.
 
     Raises:

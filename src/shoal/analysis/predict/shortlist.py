@@ -9,7 +9,7 @@ from typing import Any
 
 from shoal.analysis.predict.choices import Choice, plan_of
 from shoal.analysis.predict.dollars import dollars_of, even_traffic
-from shoal.analysis.predict.forecast import Forecast, Objective, Progress, best_alone, forecast_of
+from shoal.analysis.predict.forecast import Forecast, Objective, best_alone, forecast_of
 from shoal.analysis.predict.policy import formula_cost, with_policy
 from shoal.analysis.predict.workload import Workload
 from shoal.cluster import Cluster
@@ -25,6 +25,7 @@ from shoal.mixing.loss_costs import CODECS
 from shoal.mixing.prices import POLICY_OPTIONS, Deltas, Method
 from shoal.planners import planning
 from shoal.planners._replica_links import network_of
+from shoal.utils.progress import Tell
 
 OWN = "as written"
 """The name of the entry for the job's own algorithm."""
@@ -63,7 +64,7 @@ class Shortlist:
 
 
 def shortlist(
-    job: Job, cluster: Cluster, plan: Plan, *, rehearse: bool = True, progress: Progress = lambda *_: None
+    job: Job, cluster: Cluster, plan: Plan, *, rehearse: bool = True, progress: Tell = lambda *_: None
 ) -> Shortlist:
     """For a job with the data-parallel `plan`. Without `rehearse`, formulas choose the methods and predict them."""
     policies = sorted(map(str, POLICY_OPTIONS), key=lambda name: name != (job.mixing.policy or "fastest"))
@@ -89,7 +90,7 @@ def _as_written(job: Job, cluster: Cluster, plan: Plan, *, rehearse: bool) -> En
     return _entry(OWN, job, plan, forecast_of(job, cluster, plan, choice, "rehearsal" if rehearse else "formula"))
 
 
-def _simulated(policy: str, job: Job, cluster: Cluster, progress: Progress) -> Entry:
+def _simulated(policy: str, job: Job, cluster: Cluster, progress: Tell) -> Entry:
     mixing = Mix.model_validate({"policy": policy, "bucket": job.mixing.bucket})
     job = job.with_values({"mixing": mixing})
     fitted = planning.fit(with_policy(job, cluster, progress=progress), cluster)

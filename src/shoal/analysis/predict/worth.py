@@ -176,18 +176,6 @@ def predict_worth(
     return prediction
 
 
-def worth_of_devices(job: Job, cluster: Cluster) -> float | None:
-    """The worth of the devices of `cluster` to the first of them. None unless each can hold the whole model."""
-    arranger = Arranger(job, elsewhere=True)
-    if (arrangement := arranger.whole(job, cluster)) is None:
-        return None
-    replicas = {each.device.name: replace(arrangement, replicas=(each,)) for each in arrangement.replicas}
-    alone, together = _decisions(replicas, cluster)
-    assert alone.order is not None
-    assert together.order is not None
-    return alone.order.choice.cost_s / together.order.choice.cost_s
-
-
 def _with_format(group: Homes, cards: Sequence[Card], frozen: str, weights: str, *, as_pool: bool = False) -> Worth:
     names = device_names(len(cards))
     arrangements = {name: group.alone(card, frozen) for name, card in zip(names, cards, strict=True)}
@@ -271,7 +259,7 @@ def _as_pool(prediction: Worth, job: Job, cluster: Cluster) -> Worth:
     )
 
 
-def _decisions(
+def replica_decisions(
     replicas: Mapping[Peer, Arrangement], cluster: Cluster
 ) -> tuple[Decision[Assignment], Decision[Assignment]]:
     """Those of the host alone, and of all members. The first of `replicas` is the host's."""
@@ -291,7 +279,7 @@ def _decisions(
 
 
 def _as_replicas(prediction: Worth, replicas: Mapping[Peer, Arrangement], cluster: Cluster) -> Worth:
-    alone, together = _decisions(replicas, cluster)
+    alone, together = replica_decisions(replicas, cluster)
     assert alone.order is not None
     assert together.order is not None
     choice = together.order.choice

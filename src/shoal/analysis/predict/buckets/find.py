@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import cache, partial
 
 from shoal.analysis.predict.buckets._groups import Groups
@@ -15,17 +14,17 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.job.tables import USUAL_BUCKET as USUAL
 from shoal.planners import planning
+from shoal.utils.progress import Tell
 
 EVEN = [2**k for k in range(14, 27, 2)]
 """The uniform bucket sizes to try, 16 KiB to 64 MiB."""
 FEW = 2
 """If there is a formula, only this many of them are simulated."""
 
-Progress = Callable[[int, int, str], None]
 Bucket = int | list[int]
 
 
-def find(job: Job, cluster: Cluster, *, progress: Progress = lambda done, total, what: None) -> Bucket:
+def find(job: Job, cluster: Cluster, *, progress: Tell = lambda done, total, what: None) -> Bucket:
     """The best ``mixing.bucket`` for `job` on `cluster`, ignoring its current value.
 
     Raises:
