@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,8 @@ import forks
 from analysis.probe.virtual import made_survey
 from ports import free_port
 from shoal import cluster as clusters
-from shoal.analysis.probe.figures import Survey
+from shoal.analysis.probe.figures import Settings, Survey
+from shoal.analysis.probe.measure import Spec
 from shoal.analysis.probe.protocol import Progress
 from shoal.cli.main import app
 from shoal.errors import UserError
@@ -47,8 +49,8 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, object]]:
     """Replaces the measuring; keeps what it was called with."""
     calls: list[dict[str, object]] = []
 
-    def measure(peers: list[str], **options: object) -> Survey:
-        calls.append({"peers": peers, **options})
+    def measure(spec: Spec, **options: object) -> Survey:
+        calls.append(asdict(spec))
         tell = options["progress"]
         assert callable(tell)
         tell(Progress(done=1, total=1, text="all"))
@@ -70,8 +72,7 @@ def test_it_writes_a_cluster_and_shows_it(probe: Probe, fake: list[dict[str, obj
     assert "island-0: a0, a1" in out and "island-1: x" in out
     (call,) = fake
     assert call["peers"] == ["worker-0", "worker-1", "worker-2"]
-    settings = call["settings"]
-    assert (getattr(settings, "seconds", None), getattr(settings, "nbytes", None)) == (2.0, 10e6)
+    assert call["settings"] == asdict(Settings(seconds=2.0, nbytes=10e6))
 
 
 def test_json_lines_end_with_the_survey(probe: Probe, fake: list[dict[str, object]]) -> None:

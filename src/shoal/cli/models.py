@@ -97,8 +97,8 @@ def profile(
     """
     from shoal import job as jobs
     from shoal.analysis.probe.fusion import time_fusion
-    from shoal.analysis.probe.profile import SECONDS, save
     from shoal.analysis.probe.profile import profile as measure
+    from shoal.analysis.probe.profile import save
     from shoal.planners._profile import Profile, read
     from shoal.runtime.preparation.slots import cluster_of, on_this_machine, with_threads
 
@@ -113,13 +113,7 @@ def profile(
     if target.exists():
         read(target)  # reject an invalid profile before measuring
     with waiting("measuring the device", silent=as_json) as tell:
-        timings = measure(
-            loaded,
-            device=named_device(device),
-            repeats=repeats,
-            seconds=SECONDS,
-            tell=lambda at: tell(at.done, at.total, at.text),
-        )
+        timings = measure(loaded, device=named_device(device), repeats=repeats, tell=tell)
         if loaded.plan.fuse:
             tell(0, 0, "compiling the model's blocks")
         fusion = time_fusion(loaded, named_device(device), repeats=repeats)

@@ -6,7 +6,7 @@ import json
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -183,29 +183,19 @@ def _measure(
     kinds, numbers = _devices(peers, named)
     together = int(as_torchrun(os.environ).get("LOCAL_WORLD_SIZE", "1")) if here else len(peers)
     threads = threads_each([Slot.here(n) for n in range(together)])
-    names = _names(peers, named)
-    if here is None:
-        return measure(
-            peers,
-            settings=settings,
-            threads=threads,
-            kinds=kinds,
-            numbers=numbers,
-            names=names,
-            fast_links=fast_links,
-            progress=tell,
-            server=server,
-        )
-    me = peers[here.rank]
     spec = Spec(
         peers=peers,
         settings=settings,
         threads=threads,
         kinds=kinds,
-        numbers={me: here.local % max(1, gpus())},
-        names=names,
+        numbers=numbers,
+        names=_names(peers, named),
         fast_links=fast_links,
     )
+    if here is None:
+        return measure(spec, progress=tell, server=server)
+    me = peers[here.rank]
+    spec = replace(spec, numbers={me: here.local % max(1, gpus())})
     with gathered(here) as (meeting, _):
         return take_part(me, spec, tell, coordinator=meeting)
 
@@ -214,21 +204,24 @@ def _measure_lab(
     settings: Settings, cluster: Cluster, tell: Callable[[Progress], None], server: ForkServer | None, fast_links: str
 ) -> Survey:
     """Measure a lab's links, with devices paced to the speeds in the cluster file."""
-    from shoal.analysis.probe.measure import measure
+    from shoal.analysis.probe.measure import Spec, measure
     from shoal.simulation import lab as labs
 
     peers = list(cluster.peers)
+    spec = Spec(
+        peers=peers,
+        settings=settings,
+        kinds=dict.fromkeys(peers, "cpu"),
+        names=_names(peers, cluster),
+        paces={d.name: (d.flops, d.memory_bandwidth_bytes_per_s) for d in cluster.devices},
+        fast_links=fast_links,
+    )
     with labs.up(cluster) as lab:
         first = lab.addresses[cluster.device(peers[0]).host][0]
         return measure(
-            peers,
+            spec,
             wrap=lambda peer: lab.command(cluster.device(peer).host, []),
             environment=lambda peer: {"MASTER_ADDR": first, "MASTER_PORT": str(labs.MEETING_PORT)},
-            settings=settings,
-            kinds=dict.fromkeys(peers, "cpu"),
-            names=_names(peers, cluster),
-            paces={d.name: (d.flops, d.memory_bandwidth_bytes_per_s) for d in cluster.devices},
-            fast_links=fast_links,
             progress=tell,
             server=server,
         )

@@ -122,7 +122,7 @@ def operators(
                 threads=threads or 1,
                 calls=() if loaded is None else _calls(loaded),
                 seconds=seconds,
-                tell=lambda at: tell(at.done, at.total, at.text),
+                tell=tell,
             )
     save(Profile.of(operators=learned), out)
     if as_json:

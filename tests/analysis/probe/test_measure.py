@@ -23,14 +23,13 @@ def test_two_processes_as_two_hosts_that_meet_at_an_address_of_their_own() -> No
     told: list[Progress] = []
     port = free_port()
     found = measure(
-        ["a", "b"],
+        Spec(peers=["a", "b"], settings=SMALL),
         wrap=lambda peer: ["nice", "-n", "0"],
         environment=lambda peer: {
             "SHOAL_LAB_HOST": f"host-{peer}",
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": str(port),
         },
-        settings=SMALL,
         progress=told.append,
     )
     assert set(found.hosts) == {"host-a", "host-b"}
@@ -47,9 +46,8 @@ def test_two_processes_as_two_hosts_that_meet_at_an_address_of_their_own() -> No
 def test_a_peer_that_cannot_start_is_named() -> None:
     with pytest.raises(ShoalError, match=r"b: .*no such host") as caught:
         measure(
-            ["a", "b"],
+            Spec(peers=["a", "b"], settings=SMALL),
             wrap=lambda peer: ["sh", "-c", "echo no such host >&2; exit 7", "sh"] if peer == "b" else [],
-            settings=SMALL,
             server=forks.server(),
         )
     assert caught.value.exit_status == 3

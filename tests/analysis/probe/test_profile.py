@@ -18,7 +18,6 @@ from torch import Tensor
 
 from shoal import job as jobs
 from shoal.analysis.probe.profile import Asked, profile, save, time_layers
-from shoal.analysis.probe.protocol import Progress
 from shoal.core import loading
 from shoal.core.graph.operators.capture import Captured
 from shoal.core.graph.operators.program import Program
@@ -144,7 +143,7 @@ class WatchedProgram:
 
 
 def timed(
-    job: Job, *, repeats: int = 3, seconds: float = 1e9, told: list[Progress] | None = None, **how: Any
+    job: Job, *, repeats: int = 3, seconds: float = 1e9, told: list[tuple[int, int, str]] | None = None, **how: Any
 ) -> tuple[tuple[Timing, ...], Watched]:
     loaded = loading.load(job)
     world = MadeWorld()
@@ -153,7 +152,7 @@ def timed(
         job=job, loaded=loaded, captured=cast(Captured, watched), memory_bytes=2.0**24, repeats=repeats,
         seconds=seconds,
     )  # fmt: skip
-    tell = (lambda at: None) if told is None else told.append
+    tell = (lambda *at: None) if told is None else lambda *at: told.append(at)
     return asyncio.run(time_layers(cast(Any, world), asked, tell)), watched
 
 
@@ -198,9 +197,9 @@ def test_time_is_shared_out_among_the_layers(job: Job) -> None:
 
 
 def test_progress_counts_layers(job: Job) -> None:
-    told: list[Progress] = []
+    told: list[tuple[int, int, str]] = []
     found, _ = timed(job, repeats=1, told=told)
-    assert [(at.done, at.total, at.text) for at in told] == [(k + 1, len(found), t.layer) for k, t in enumerate(found)]
+    assert told == [(k + 1, len(found), t.layer) for k, t in enumerate(found)]
 
 
 def test_a_layer_that_does_not_fit_says_what_to_change(job: Job, folder: Path) -> None:
@@ -261,7 +260,7 @@ def test_the_model_is_left_as_it_was(folder: Path) -> None:
     before = {name: value.clone() for name, value in loaded.model.state_dict().items()}
     captured = loading.capture(job, loaded)
     asked = Asked(job=job, loaded=loaded, captured=captured, memory_bytes=2.0**24, repeats=1, seconds=1e9)
-    asyncio.run(time_layers(cast(Any, MadeWorld()), asked, lambda at: None))
+    asyncio.run(time_layers(cast(Any, MadeWorld()), asked, lambda *at: None))
     assert any("running_mean" in name for name in before)
     for name, value in loaded.model.state_dict().items():
         assert torch.equal(value, before[name]), name

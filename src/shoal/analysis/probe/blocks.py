@@ -90,12 +90,7 @@ class Timed:
 
 
 def time_modules(
-    job: Job,
-    device: torch.device,
-    *,
-    repeats: int = REPEATS,
-    seconds: float = SECONDS,
-    conditions: Conditions = UNDISTURBED,
+    job: Job, device: torch.device, *, repeats: int = REPEATS, conditions: Conditions = UNDISTURBED
 ) -> Timed:
     """Time the layers of the job's model on `device`, with the job's micro-batch, precision and threads.
 
@@ -107,7 +102,7 @@ def time_modules(
     async def program(world: World) -> Timed:
         loads = [world.spawn(_keep_busy(world, f"neighbour {n}"), "neighbour") for n in range(conditions.neighbours)]
         try:
-            timing = partial(_time, world, job, loaded, repeats, seconds, conditions)
+            timing = partial(_time, world, job, loaded, repeats, conditions)
             return await world.run(timing, Work("profile blocks"))
         finally:
             for load in loads:
@@ -127,7 +122,7 @@ async def _keep_busy(world: World, lane: str) -> None:
         await world.run(product, work)
 
 
-def _time(world: World, job: Job, loaded: LoadedJob, repeats: int, seconds: float, conditions: Conditions) -> Timed:
+def _time(world: World, job: Job, loaded: LoadedJob, repeats: int, conditions: Conditions) -> Timed:
     model, micro = loaded.model, job.batch.micro
     paths = {model.get_submodule(path): path for path in module_layers(model)}
     blocks = frozenset(paths[block] for block in repeated(model) if block in paths)
@@ -135,7 +130,7 @@ def _time(world: World, job: Job, loaded: LoadedJob, repeats: int, seconds: floa
         try:
             placeholders.replace(model, partial(_with_values, world.device))
             model.to(world.device)
-            passes = _passes(world, job, loaded, watch, repeats, seconds, conditions)
+            passes = _passes(world, job, loaded, watch, repeats, conditions)
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise
@@ -172,7 +167,7 @@ def _clipped_mean(seconds: list[float]) -> float:
 
 
 def _passes(
-    world: World, job: Job, loaded: LoadedJob, watch: _Stopwatch, repeats: int, seconds: float, conditions: Conditions
+    world: World, job: Job, loaded: LoadedJob, watch: _Stopwatch, repeats: int, conditions: Conditions
 ) -> list[Mapping[str, Took]]:
     """Layer times of each pass after the warm-up, on samples spread over the corpus."""
     count = len(loaded.corpus.train)
@@ -194,7 +189,7 @@ def _passes(
         total.backward()
         passes.append(watch.stop())
         if len(passes) == WARM_UP:
-            until = world.now() + seconds
+            until = world.now() + SECONDS
     return passes[WARM_UP:]
 
 

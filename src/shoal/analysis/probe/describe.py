@@ -7,11 +7,9 @@ own rule only if it clearly differs. Numbers are rounded to three digits, more t
 from __future__ import annotations
 
 import tomllib
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from statistics import median
-from typing import Any
+from statistics import median, mode
 
 from shoal import cluster as clusters
 from shoal.analysis.probe.figures import DeviceFacts, Pair, Survey, Way
@@ -19,7 +17,7 @@ from shoal.cluster import Cluster, Device, Host, Island, Links, Rule
 from shoal.cluster.islands import find_islands
 from shoal.cluster.links import fastest
 from shoal.utils.schema import comment
-from shoal.utils.text import clock
+from shoal.utils.text import clock, plural
 from shoal.utils.units import show_bandwidth, show_bytes, show_flops, show_latency
 
 CLEARLY = 0.1
@@ -166,14 +164,10 @@ def _common(rules: Sequence[Rule]) -> Rule:
         latency_s=rounded(median(rule.latency_s for rule in rules)),
         bandwidth_bytes_per_s=_rounded_bits(median(rule.bandwidth_bytes_per_s for rule in rules)),
         jitter_s=rounded(median(rule.jitter_s for rule in rules)),
-        shared=_most([rule.shared for rule in rules]),
-        price_per_byte=_most([rule.price_per_byte for rule in rules]),
-        loss=_most([rule.loss for rule in rules]),
+        shared=mode(rule.shared for rule in rules),
+        price_per_byte=mode(rule.price_per_byte for rule in rules),
+        loss=mode(rule.loss for rule in rules),
     )
-
-
-def _most(values: Iterable[Any]) -> Any:
-    return Counter(values).most_common(1)[0][0]
 
 
 def _differs(rule: Rule, common: Rule, spread: float) -> bool:
@@ -202,8 +196,8 @@ def as_text(cluster: Cluster, survey: Survey, *, when: str) -> str:
 def _head(cluster: Cluster, survey: Survey, when: str) -> str:
     kept = [host for host in cluster.hosts if host not in survey.hosts]
     lines = [
-        f"Measured by shoal probe on {when}: {_count(len(survey.devices), 'device')} on"
-        f" {_count(len(survey.hosts), 'host')}, in {clock(survey.seconds)},"
+        f"Measured by shoal probe on {when}: {plural(len(survey.devices), 'device')} on"
+        f" {plural(len(survey.hosts), 'host')}, in {clock(survey.seconds)},"
         f" with {show_bytes(survey.nbytes)} of traffic.",
         "Latencies are half the median round trip. Bandwidths are payload rates, about 5 % below the wire rate, each"
         " measured alone: contention between pairs and packet loss were not measured.",
@@ -224,10 +218,6 @@ def _clocks(survey: Survey) -> str:
         if host != survey.leader and facts.clock_offset_s is not None and facts.clock_error_s is not None:
             told.append(f"{host} {1e3 * facts.clock_offset_s:+.3g} ±{1e3 * facts.clock_error_s:.2g}")
     return ", ".join(told)
-
-
-def _count(number: int, what: str) -> str:
-    return f"{number} {what}{'s' * (number != 1)}"
 
 
 def _commented(block: str, cluster: Cluster, survey: Survey) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import platform
 import shutil
-from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -43,9 +42,9 @@ def find_device(kind: str | None, number: int) -> torch.device:
     return torch.device(available[number].kind, available[number].index)
 
 
-def about_me(device: torch.device, environment: Mapping[str, str] = os.environ) -> About:
+def about_me(device: torch.device) -> About:
     """Describe this process."""
-    lab = environment.get(LAB_HOST)
+    lab = os.environ.get(LAB_HOST)
     if device.type == "cpu":
         memory, below = None, float(shutil.disk_usage(Path.cwd()).free)
     else:

@@ -27,6 +27,8 @@ class Spec:
     """The configuration shared by all peers of a survey.
 
     Args:
+        peers: in sorted order.
+        threads: CPU threads of each peer.
         kinds, numbers: peer → its device's kind (default: a GPU if there is one) and index.
         names: peer → (device, host) names chosen by the user.
         paces: peer → (FLOP/s, bytes/s) of an emulated device; computations are slowed to match.
@@ -51,44 +53,25 @@ class Spec:
 
 
 def measure(
-    peers: Sequence[Peer],
+    spec: Spec,
     *,
     wrap: Callable[[Peer], Sequence[str]] = lambda peer: (),
     environment: Callable[[Peer], Mapping[str, str]] = lambda peer: {},
-    settings: Settings | None = None,
     progress: Callable[[Progress], None] = lambda progress: None,
-    threads: int = 1,
-    kinds: Mapping[Peer, str] | None = None,
-    numbers: Mapping[Peer, int] | None = None,
-    names: Mapping[Peer, tuple[str, str]] | None = None,
-    paces: Mapping[Peer, tuple[float, float]] | None = None,
-    fast_links: str = "auto",
     server: ForkServer | None = None,
 ) -> Survey:
-    """Run a survey of `peers`, each in a child process, and return it. Leaves no process behind, whatever happens.
+    """Run a survey with each peer in a child process, and return it. Leaves no process behind, whatever happens.
 
     Args:
         wrap: peer → a command prefix (``["ip", "netns", "exec", "oslo"]``).
         environment: peer → environment variables. ``MASTER_ADDR`` and ``MASTER_PORT`` set the rendezvous if loopback
             cannot be used; the first peer then hosts the store.
         progress: called after every measurement.
-        threads: CPU threads of each peer.
-        kinds, numbers, names, paces, fast_links: as in `Spec`.
         server: forks the processes where possible.
 
     Raises:
         ShoalError: a peer failed, or a signal stopped the survey; `exit_status` is the command's exit status.
     """
-    spec = Spec(
-        peers=sorted(peers),
-        settings=settings or Settings(),
-        threads=threads,
-        kinds=kinds or {},
-        numbers=numbers or {},
-        names=names or {},
-        paces=paces or {},
-        fast_links=fast_links,
-    )
     found: list[Survey] = []
 
     def tell(report: Report) -> None:
@@ -107,7 +90,7 @@ def measure(
             return [*wrap(peer), *_with(environment(peer)), *child]
 
         ending = launch(
-            folder, spec.peers, threads=threads, stop_grace=STOP_GRACE, tell=tell, command=command, server=server
+            folder, spec.peers, threads=spec.threads, stop_grace=STOP_GRACE, tell=tell, command=command, server=server
         )
     if ending.exit_status != 0 or not found:
         raise _error(ending)

@@ -19,13 +19,13 @@ from torch import Tensor
 from shoal.analysis.probe.device import measure_device
 from shoal.analysis.probe.figures import Settings
 from shoal.analysis.probe.host_facts import about_me, host_name
-from shoal.analysis.probe.protocol import Progress, Tell
 from shoal.core.durations import KNOWN, Curve, Example, Point, Sizes, fit
 from shoal.core.durations.curve import Call, expected_s
 from shoal.core.durations.sizes import spread
 from shoal.core.world import Work, World
 from shoal.runtime.worlds.process import run_process
 from shoal.utils.gpu import autocast, has_streams, synchronize, timing_events
+from shoal.utils.progress import Tell
 
 POINTS = 40
 """Sizes timed per operator."""
@@ -68,7 +68,7 @@ def profile_operators(
     points: int = POINTS,
     operators: Sequence[str] = tuple(KNOWN),
     calls: Sequence[tuple[str, Sizes]] = (),
-    tell: Tell = lambda progress: None,
+    tell: Tell = lambda done, total, what: None,
 ) -> tuple[Curve, ...]:
     """Time operators on `device`, and fit a duration curve to each.
 
@@ -125,7 +125,7 @@ async def time_operators(world: World, asked: Asked, tell: Tell) -> tuple[Curve,
         curve = fit(operator, points, kind=world.device.type, dtype=asked.dtype, **speeds)
         if curve is not None:
             curves.append(curve.model_copy(update={"calls": calls, "host": host_name()}))
-        tell(Progress(done=done, total=len(asked.operators), text=operator))
+        tell(done, len(asked.operators), operator)
     return tuple(curves)
 
 
@@ -144,7 +144,7 @@ async def _time_calls(
     timings = {call: list[Point]() for call in together}
     for number in range(1, ROUNDS + 1):
         for done, ((operator, at), points) in enumerate(timings.items()):
-            tell(Progress(done=done, total=len(timings), text=f"the job's shapes, round {number}"))
+            tell(done, len(timings), f"the job's shapes, round {number}")
             measure = partial(_time, world, operator, at, asked, 0.0, together[operator, at])
             points.append(await world.run(measure, Work(f"profile {operator}", seed=("profile", operator))))
         if world.now() >= until:

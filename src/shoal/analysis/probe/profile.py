@@ -21,7 +21,6 @@ from shoal.analysis.probe.blocks import Timed, time_modules
 from shoal.analysis.probe.device import measure_device
 from shoal.analysis.probe.figures import Settings
 from shoal.analysis.probe.host_facts import about_me, host_name
-from shoal.analysis.probe.protocol import Progress, Tell
 from shoal.cluster import Device
 from shoal.core import loading
 from shoal.core.graph import Layer
@@ -37,24 +36,19 @@ from shoal.runtime.worlds.process import run_process
 from shoal.utils.files import write_whole
 from shoal.utils.gpu import is_out_of_memory, precision_on, seed_generators, synchronize
 from shoal.utils.placeholders import values as values_of
+from shoal.utils.progress import Tell
 
 SECONDS = 120.0
 """Time budget for all layers. Every layer runs at least twice: a warm-up and a timed run."""
 
 
 def profile(
-    job: Job,
-    *,
-    device: torch.device,
-    repeats: int = 7,
-    seconds: float = SECONDS,
-    tell: Tell = lambda progress: None,
+    job: Job, *, device: torch.device, repeats: int = 7, tell: Tell = lambda done, total, what: None
 ) -> tuple[Timing, ...]:
     """Time every layer of the job's model on `device`, with a micro-batch of the job's size, precision and threads.
 
     Args:
         repeats: runs per layer, fewer if time is up; the median is used.
-        seconds: after which layers are no longer repeated.
         tell: called after each layer.
 
     Raises:
@@ -69,17 +63,12 @@ def profile(
         modules = loading.inspect_job(job, partial(loading.capture, job))
         if modules.graph.of_modules:
             speed = in_process(lambda world: _speed(world, job, memory_bytes, repeats))
-            tell(Progress(done=0, total=0, text="timing a block and the head"))
+            tell(0, 0, "timing a block and the head")
             return _of_modules(job, modules, speed, time_modules(job, device, repeats=repeats))
     loaded = loading.skeleton(job)
     captured = loading.capture_operators(job, loaded)
     asked = Asked(
-        job=job,
-        loaded=loaded,
-        captured=captured,
-        memory_bytes=memory_bytes,
-        repeats=repeats,
-        seconds=seconds,
+        job=job, loaded=loaded, captured=captured, memory_bytes=memory_bytes, repeats=repeats, seconds=SECONDS
     )
     return in_process(lambda world: time_layers(world, asked, tell))
 
@@ -111,7 +100,7 @@ def save(measured: Profile, path: Path) -> Profile:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Asked:
-    """The arguments of `profile`, with the loaded model and the device's `memory_bytes`."""
+    """The arguments of `profile`, with the loaded model, the device's `memory_bytes` and the budget in `seconds`."""
 
     job: Job
     loaded: loading.LoadedJob
@@ -133,7 +122,7 @@ async def time_layers(world: World, asked: Asked, tell: Tell) -> tuple[Timing, .
         work = Work(f"profile {layer.name}", flops=layer.flops * job.batch.micro, seed=("profile", k))
         runs = await world.run(partial(chain.time, k, until), work)
         timings.append(_timing(job, asked.captured, layer, device, runs))
-        tell(Progress(done=k + 1, total=len(graph.layers), text=layer.name))
+        tell(k + 1, len(graph.layers), layer.name)
     return tuple(timings)
 
 
