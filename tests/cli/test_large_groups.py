@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import time
+from contextlib import redirect_stdout
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -63,7 +64,8 @@ def shown(*reports: Report) -> tuple[Progress, list[str], list[dict]]:
     for report in reports:
         progress(report)
         Plain(progress, Console(file=screen))(report)
-        JsonLines(progress, pipe)(report)
+        with redirect_stdout(pipe):
+            JsonLines(progress)(report)
     return progress, screen.getvalue().splitlines(), [*map(json.loads, pipe.getvalue().splitlines())]
 
 

@@ -123,8 +123,7 @@ def prompting_of(job: Job) -> Prompting:
     if job.data.source not in published.TEXT_SOURCES or not load_task(job).generates:
         problem = f"Shoal cannot turn a prompt into this model's input, which comes from {job.data.source}"
         raise UserError(problem, key="data.source", hint="use the model from `shoal export` in your own code")
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", Notice)  # the run has shown them
+    with warnings.catch_warnings(action="ignore", category=Notice):  # the run has shown them
         return prompts.prompting(job, loading.outline(job))
 
 

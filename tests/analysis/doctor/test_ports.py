@@ -9,20 +9,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from analysis.doctor.machines import by_check
+from shoal.analysis.doctor import ports
 from shoal.analysis.doctor.finding import Finding
 from shoal.analysis.doctor.ports import PortState, check_ports, port_state
 
 
 def judged(environment: dict[str, str], states: dict[int, PortState] | None = None, needed: int = 1) -> list[Finding]:
     """Where `states` says nothing of a port it is free."""
-    return list(
-        check_ports(
-            environment,
-            needed=needed,
-            look=lambda port: (states or {}).get(port, "free"),
-            owner=lambda port: f"process {port} (test)",
-        )
-    )
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ports, "port_state", lambda port: (states or {}).get(port, "free"))
+        patch.setattr(ports, "port_owner", lambda port: f"process {port} (test)")
+        return list(check_ports(environment, needed=needed))
 
 
 @pytest.mark.parametrize(

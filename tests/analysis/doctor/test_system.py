@@ -51,8 +51,11 @@ def test_what_is_not_known_is_not_said() -> None:
         ("import os; os.kill(os.getpid(), 9)", Lab("its trial ended with -9")),
     ],
 )
-def test_whatever_becomes_of_the_trial_of_a_lab_is_said(program: str, lab: Lab) -> None:
-    assert try_lab((sys.executable, "-c", program)) == lab
+def test_whatever_becomes_of_the_trial_of_a_lab_is_said(
+    program: str, lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shoal.analysis.doctor.system._TRIAL", program)
+    assert try_lab() == lab
 
 
 @pytest.mark.system

@@ -12,8 +12,7 @@ def test_pauses_and_late_messages_are_found_and_queues_are_not() -> None:
     """The link takes 0.1 s; most messages stand in a queue, and one pass waits for something else."""
     arrivals = [1.102, 2.102, 3.4, 4.5, 5.6]
     sent = [
-        Transfer(source="a", target="b", name="x", step=0, nbytes=8, start=int(at), left=int(at), arrived=at)
-        for at in arrivals
+        Transfer(source="a", target="b", name="x", nbytes=8, start=int(at), left=int(at), arrived=at) for at in arrivals
     ]
     starts = [*(at + 0.0003 for at in arrivals), 9.0]
     passes = [Computation(peer="b", lane="compute", name="forward", start=at, stop=at + 0.1) for at in starts]
@@ -22,5 +21,5 @@ def test_pauses_and_late_messages_are_found_and_queues_are_not() -> None:
 
 
 def test_links_faster_than_the_cluster_file_have_no_overhead() -> None:
-    sent = Transfer(source="a", target="b", name="x", step=0, nbytes=8, start=0.0, left=0.0, arrived=0.01)
+    sent = Transfer(source="a", target="b", name="x", nbytes=8, start=0.0, left=0.0, arrived=0.01)
     assert Handling.of(Graph({}, [sent]), lambda *_: 0.1) == Handling()

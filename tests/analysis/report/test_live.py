@@ -147,10 +147,11 @@ def test_a_run_that_is_not_there_is_waited_for(folder: RunFolder, monkeypatch: p
 
     grow(folder, range(1))
     answers = iter([missing, missing, folder])
-    assert await_run(lambda: find(answers), tell=said.append, within=60.0).folder == folder
+    assert await_run(lambda: find(answers), tell=said.append).folder == folder
     assert len(said) == 1 and "no such run yet" in said[0]
+    monkeypatch.setattr("shoal.analysis.report.live.watching.BEGIN_S", 0.0)
     with pytest.raises(UserError, match="no such folder"):
-        await_run(lambda: find(iter([missing])), tell=said.append, within=0.0)
+        await_run(lambda: find(iter([missing])), tell=said.append)
 
 
 # ------------------------------------------------------------------------------------------------- what is told anew

@@ -6,6 +6,7 @@ import io
 import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import pytest
@@ -81,13 +82,12 @@ def test_plain_lines() -> None:
     ]
 
 
-def test_json_lines_are_valid_even_where_the_loss_is_not() -> None:
-    out = io.StringIO()
-    shown = JsonLines(_ticking(), out)
+def test_json_lines_are_valid_even_where_the_loss_is_not(capsys: pytest.CaptureFixture[str]) -> None:
+    shown = JsonLines(_ticking())
     shown.note("not for scripts")
     _play(shown)
     shown(Report(kind="eval", fields={"step": 1, "loss": float("nan")}))
-    lines = [json.loads(line, parse_constant=_refuse) for line in out.getvalue().splitlines()]
+    lines = [json.loads(line, parse_constant=_refuse) for line in capsys.readouterr().out.splitlines()]
     assert [line["kind"] for line in lines] == [*(r.kind for r in REPORTS), "eval"]
     assert lines[1]["sent_bytes"] == 1_234_567 and lines[-1]["loss"] is None
 
@@ -98,9 +98,9 @@ def test_lines_of_several_threads_stay_whole(tmp_path: Path) -> None:
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     try:
-        with (tmp_path / "lines").open("w") as out, ThreadPoolExecutor(4) as threads:
+        with (tmp_path / "lines").open("w") as out, redirect_stdout(out), ThreadPoolExecutor(4) as threads:
             out.reconfigure(write_through=True)  # as with PYTHONUNBUFFERED
-            list(threads.map(lambda n: json_line({"n": n}, out), range(4000)))
+            list(threads.map(lambda n: json_line({"n": n}), range(4000)))
     finally:
         sys.setswitchinterval(before)
     assert sorted(json.loads(line)["n"] for line in (tmp_path / "lines").open()) == list(range(4000))

@@ -20,8 +20,8 @@ class Endpoint:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-def parse_endpoint(text: str, *, key: str, port: int = PORT) -> Endpoint:
-    """Parse ``"oslo"``, ``"10.0.0.1:29600"``, ``"[fd77::1]:29600"`` or ``"::1"``; `port` is the default port.
+def parse_endpoint(text: str, *, key: str) -> Endpoint:
+    """Parse ``"oslo"``, ``"10.0.0.1:29600"``, ``"[fd77::1]:29600"`` or ``"::1"``; the default port is `PORT`.
 
     Raises:
         UserError: the address or port is invalid.
@@ -37,13 +37,13 @@ def parse_endpoint(text: str, *, key: str, port: int = PORT) -> Endpoint:
     elif ":" in host:
         with suppress(ValueError):
             ipaddress.IPv6Address(host.partition("%")[0])
-            return Endpoint(host, port)
+            return Endpoint(host, PORT)
         raise UserError("not an address", key=key, value=text, hint="write an IPv6 address with a port as [::1]:29600")
     if not host:
         raise UserError("the host is missing", key=key, value=text, hint="write HOST:PORT")
     if said and not (said.isdigit() and 0 < int(said) < 65536):
         raise UserError("not a port", key=key, value=text, hint="write a number from 1 to 65535 after the colon")
-    return Endpoint(host, int(said) if said else port)
+    return Endpoint(host, int(said) if said else PORT)
 
 
 def parse_listening(text: str, *, key: str) -> Endpoint:

@@ -46,6 +46,6 @@ def fail(check: str, text: str, hint: str) -> Finding:
     return Finding(check=check, state="fail", text=text, mend=hint)
 
 
-def from_error(check: str, error: UserError, hint: str = "") -> Finding:
-    """`error` as a failed check, with `hint` as the fix unless the error has its own."""
-    return fail(check, str(error).removesuffix(f"; {error.hint}"), error.hint or hint)
+def from_error(check: str, error: UserError) -> Finding:
+    """`error` as a failed check, with its hint as the fix."""
+    return fail(check, str(error).removesuffix(f"; {error.hint}"), error.hint)

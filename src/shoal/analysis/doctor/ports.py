@@ -4,45 +4,34 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Literal
 
 from shoal.analysis.doctor.finding import Finding, fail, ok, warn
 from shoal.errors import UserError
-from shoal.runtime.worlds import process_addresses
+from shoal.runtime.worlds.process_addresses import PORT_RANGE, port_owner, port_range
 from shoal.utils import system
 from shoal.utils.text import plural
 
 PortState = Literal["free", "taken", "forbidden"]
-Look = Callable[[int], PortState]
-Owner = Callable[[int], str]
 _MAX_PORTS_CHECKED = 2000
 
 
-def check_ports(
-    environment: Mapping[str, str],
-    *,
-    needed: int = 1,
-    look: Look | None = None,
-    owner: Owner = process_addresses.port_owner,
-) -> Iterator[Finding]:
+def check_ports(environment: Mapping[str, str], *, needed: int = 1) -> Iterator[Finding]:
     """Check ``SHOAL_PORT_RANGE`` and, on rank 0, ``MASTER_PORT``.
 
     Args:
         needed: workers on this machine; each listens on one port.
-        look: returns a port's state.
-        owner: names the process that holds a port.
     """
-    look = look or port_state
     try:
-        allowed = process_addresses.port_range(environment.get(process_addresses.PORT_RANGE))
+        allowed = port_range(environment.get(PORT_RANGE))
     except UserError as error:
         yield fail("ports", f"SHOAL_PORT_RANGE: {error.problem}, got {error.value!r}", error.hint)
     else:
         if allowed is not None:
-            yield _judge(allowed, max(needed, _local(environment)), look, owner)
-    yield from _meeting(environment, look, owner)
+            yield _judge(allowed, max(needed, _local(environment)))
+    yield from _meeting(environment)
 
 
 def port_state(port: int) -> PortState:
@@ -63,19 +52,19 @@ def port_state(port: int) -> PortState:
     return "free"
 
 
-def _judge(allowed: range, needed: int, look: Look, owner: Owner) -> Finding:
+def _judge(allowed: range, needed: int) -> Finding:
     said = f"SHOAL_PORT_RANGE {allowed.start}-{allowed.stop - 1}"
     workers = f"{plural(needed, 'worker')} on this machine"
     if len(allowed) < needed:
         return fail("ports", f"{said} has {len(allowed)} of the {needed} ports that {workers} need", "allow more")
-    states = {port: look(port) for port in allowed[:_MAX_PORTS_CHECKED]}
+    states = {port: port_state(port) for port in allowed[:_MAX_PORTS_CHECKED]}
     free = sum(state == "free" for state in states.values())
     if free >= needed:
         return ok("ports", f"{said} has {plural(free, 'free port')} for {workers}")
     if "forbidden" in states.values():
         return fail("ports", f"{said}: this user may not listen below 1024", 'write e.g. "40000-40050"')
     port = next(port for port, state in states.items() if state == "taken")
-    text = f"{said} has only {plural(free, 'free port')} for {workers}; {port} is held by {owner(port)}"
+    text = f"{said} has only {plural(free, 'free port')} for {workers}; {port} is held by {port_owner(port)}"
     return fail("ports", text, "allow more ports, or stop the other run if there is one")
 
 
@@ -85,17 +74,17 @@ def _local(environment: Mapping[str, str]) -> int:
     return int(said) if said.isdigit() else 1
 
 
-def _meeting(environment: Mapping[str, str], look: Look, owner: Owner) -> Iterator[Finding]:
+def _meeting(environment: Mapping[str, str]) -> Iterator[Finding]:
     """``MASTER_PORT`` must be in use if the launcher hosts the rendezvous store, and free if rank 0 will host it."""
     port = environment.get("MASTER_PORT", "")
     if not port.isdigit() or not 0 < int(port) < 65536 or environment.get("RANK") != "0":
         return
     kept = environment.get("TORCHELASTIC_USE_AGENT_STORE", "").lower() == "true"
-    state = look(int(port))
+    state = port_state(int(port))
     if state == "forbidden":
         yield fail("ports", f"MASTER_PORT {port}: this user may not listen there", "choose port 1024 or higher")
     elif state == "taken" and not kept:
-        text = f"MASTER_PORT {port}, at which this worker must listen, is held by {owner(int(port))}"
+        text = f"MASTER_PORT {port}, at which this worker must listen, is held by {port_owner(int(port))}"
         yield fail("ports", text, "choose another port, or stop the other run if there is one")
     elif state == "free" and kept:
         text = f"MASTER_PORT {port} should be held by the launcher, but nothing listens on it"

@@ -8,7 +8,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -142,14 +142,11 @@ def _open_files() -> int | None:
     return int(most) if math.isfinite(most) else None
 
 
-def try_lab(program: Sequence[str] = (sys.executable, "-P", "-c", _TRIAL)) -> Lab:
-    """Create a network namespace and a TUN device in a subprocess; both disappear when it exits.
-
-    Args:
-        program: the command that does so and prints the result as JSON.
-    """
+def try_lab() -> Lab:
+    """Create a network namespace and a TUN device in a subprocess; both disappear when it exits."""
     if sys.platform != "linux":
         return Lab("it needs Linux", "use a virtual machine with Linux, or shoal simulate")
+    program = [sys.executable, "-P", "-c", _TRIAL]
     try:
         done = subprocess.run(program, capture_output=True, text=True, timeout=TRIAL_SECONDS, check=False)
     except subprocess.TimeoutExpired:

@@ -220,7 +220,7 @@ def with_schedule(case: Case, name: str) -> Change:
     )
 
 
-def with_keys(case: Case, folder: RunFolder, overrides: Sequence[str], *, what: str = "") -> Change:
+def with_keys(case: Case, folder: RunFolder, overrides: Sequence[str]) -> Change:
     """Override job keys (``KEY=VALUE``) and plan again.
 
     Raises:
@@ -229,7 +229,7 @@ def with_keys(case: Case, folder: RunFolder, overrides: Sequence[str], *, what: 
     given = [override.partition("=")[0].strip() for override in overrides]
     job = relocation.restored(load_stored(folder.job, overrides), folder, given=given)
     return Change(
-        what=what or ", ".join(overrides),
+        what=", ".join(overrides),
         case=replanned(case, job),
         file="job.toml",
         lines="\n".join(_as_lines(overrides)),

@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from shoal.analysis.explain.graph import plain
+from shoal.analysis.explain.graph import TransferTime, plain
 from shoal.core.world import Peer
 from shoal.utils.trace import Span
 
@@ -27,7 +27,6 @@ DRIFT, MOST_DRIFT = 2e-4, 1e-3
 """Relative drift between two clocks: of two poor quartz oscillators, and of clocks that are being slewed."""
 
 _HALVINGS = 60
-Seconds = Callable[[Peer, Peer, int], float]
 Pairs = Sequence[tuple[float, float]]
 """Per message: the send time on the sender's clock, and the arrival on the receiver's minus the least transfer time."""
 
@@ -106,7 +105,7 @@ def _edge(width: Callable[[float], float], inside: float, outside: float) -> flo
     return inside
 
 
-def clocks(spans: Mapping[Peer, Iterable[Span]], seconds: Seconds) -> dict[Peer, Clock]:
+def clocks(spans: Mapping[Peer, Iterable[Span]], seconds: TransferTime) -> dict[Peer, Clock]:
     """Each peer's clock, relative to the first peer's. A peer without messages in both directions keeps its own clock,
     with an infinite error.
 
@@ -167,5 +166,5 @@ def _pairs(spans: Mapping[Peer, Iterable[Span]]) -> dict[tuple[Peer, Peer], list
     return found
 
 
-def _early(messages: Iterable[Message], source: Peer, target: Peer, seconds: Seconds) -> Pairs:
+def _early(messages: Iterable[Message], source: Peer, target: Peer, seconds: TransferTime) -> Pairs:
     return [(start, arrived - seconds(source, target, nbytes)) for start, arrived, nbytes in messages]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 from typing import Any
@@ -99,24 +99,16 @@ class Explanation:
         }
 
 
-def explain(
-    folder: RunFolder,
-    *,
-    what_if: Sequence[str] = (),
-    advice: bool = True,
-    tell: Callable[[str], None] = lambda doing: None,
-) -> Explanation:
+def explain(folder: RunFolder, *, what_if: Sequence[str] = (), advice: bool = True) -> Explanation:
     """Analyse the run in `folder`; of an elastic run, the last membership epoch.
 
     Args:
         what_if: changes such as ``"link A-B 2x"``.
         advice: search for changes that would help, which takes a few seconds.
-        tell: called with the name of each phase.
 
     Raises:
         UserError: the folder is not a run or has too few steps, or a change cannot be simulated.
     """
-    tell("reading the logs")
     logs = Logs(folder)
     try:
         run = recorded(folder, logs)
@@ -130,13 +122,11 @@ def explain(
     path = critical_path_of(run)
     causes, replayer, found, answers = causes_of(path, len(run.steps)), None, [], []
     if advice or what_if:
-        tell("replaying the run")
         replayer = Replayer(run)
         for change in [asked(question, replayer.as_it_was, folder) for question in what_if]:
             left = replayer.left(change.case)
             answers.append(Answer(change=change, step_s=run.step_s * left, gain=1.0 - left))
         if advice:
-            tell("trying changes")
             found = advise(replayer, causes)
     workers = {worker.peer: worker for worker in (*_workers(remote_totals(logs)), *workers_of(run))}
     return Explanation(

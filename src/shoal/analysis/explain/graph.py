@@ -55,7 +55,6 @@ class Transfer:
     source: Peer
     target: Peer
     name: str
-    step: int
     nbytes: int
     start: float
     left: float
@@ -72,8 +71,6 @@ class Collective:
     """
 
     name: str
-    step: int
-    nbytes: int
     slowest: tuple[Peer, Peer]
     last: Peer
     joined: Mapping[Peer, float]
@@ -268,7 +265,6 @@ def _transfers(sent: Sequence[Span], waits: Sequence[Span], lookup_s: float) -> 
             source=s.peer,
             target=str(s.args.get("to")),
             name=s.name,
-            step=s.args.get("step", 0),
             nbytes=s.args.get("bytes", 0),
             start=s.start,
             left=s.stop,
@@ -280,7 +276,7 @@ def _collectives(sent: Sequence[Span], seconds: TransferTime) -> Iterator[Collec
     by_tag: dict[Any, dict[Peer, deque[Span]]] = defaultdict(lambda: defaultdict(deque))
     for s in sent:
         by_tag[s.name, s.args.get("step"), plain(s.args.get("part"))][s.peer].append(s)
-    for (name, step, _), spans in by_tag.items():
+    for (name, *_), spans in by_tag.items():
         while left := {peer: mine for peer, mine in spans.items() if mine}:
             group = [left[peer].popleft() for peer in _ring(left)]
             peers = [s.peer for s in group]
@@ -289,8 +285,6 @@ def _collectives(sent: Sequence[Span], seconds: TransferTime) -> Iterator[Collec
             last, nbytes = max(group, key=lambda s: s.start), group[0].args.get("bytes", 0)
             yield Collective(
                 name=name,
-                step=step or 0,
-                nbytes=sum(s.args.get("bytes", 0) for s in group),
                 slowest=max(links, key=lambda link: seconds(*link, nbytes)) if links[1:] else links[0],
                 last=last.peer,
                 joined={s.peer: s.start for s in group},

@@ -24,7 +24,6 @@ from shoal.job import Job
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.speed import Seconds
 from shoal.utils.intervals import length, union
-from shoal.utils.trace import Trace
 
 FOREVER_S = 1e9
 EXPLAINED = 0.08
@@ -126,7 +125,17 @@ class Replayer:
         Raises:
             ShoalError: the case cannot be simulated.
         """
-        return self.run(case)[0]
+        steps = [step - self.recorded.first for step in self.recorded.steps]
+        if not case.same:  # all cycles take the same time
+            steps = [step for step in steps if step < steps[0] + self.recorded.cycle]
+        job = case.job.with_values({"run.steps": steps[-1] + 1, "run.threads": 1, "run.wait_deadline": FOREVER_S})
+        job = job.with_values({"simulate.jitter": "none", "simulate.straggler": None})
+        paces = {peer: self._paced(peer, case) for peer in case.plan.peers}
+        later_s = self._handling.message_s
+        cluster = _delayed(case.cluster, later_s) if later_s else case.cluster
+        done = rehearse(job, cluster, case.plan, timing=True, paces=paces).or_raise()
+        ends = StepTable({peer: trace.events for peer, trace in done.traces.items()}).ends()
+        return mean_step(ends, steps)
 
     def left(self, case: Case) -> float:
         """The step time of `case` as a fraction of the unchanged run's, both replayed by the same method.
@@ -139,20 +148,6 @@ class Replayer:
         before = self.step_s if case.same else self._by_name
         assert before is not None
         return self(case) / before
-
-    def run(self, case: Case) -> tuple[float, Mapping[Peer, Trace]]:
-        """The step time of `case`, and each worker's trace."""
-        steps = [step - self.recorded.first for step in self.recorded.steps]
-        if not case.same:  # all cycles take the same time
-            steps = [step for step in steps if step < steps[0] + self.recorded.cycle]
-        job = case.job.with_values({"run.steps": steps[-1] + 1, "run.threads": 1, "run.wait_deadline": FOREVER_S})
-        job = job.with_values({"simulate.jitter": "none", "simulate.straggler": None})
-        paces = {peer: self._paced(peer, case) for peer in case.plan.peers}
-        later_s = self._handling.message_s
-        cluster = with_links(case.cluster, lambda *_: (1.0, 1.0), later_s) if later_s else case.cluster
-        done = rehearse(job, cluster, case.plan, timing=True, paces=paces).or_raise()
-        ends = StepTable({peer: trace.events for peer, trace in done.traces.items()}).ends()
-        return mean_step(ends, steps), done.traces
 
     def _durations_of(self, peer: Peer) -> Mapping[Key, Sequence[float]]:
         """The durations of `peer`'s computations, from the replay's first step on."""
@@ -228,17 +223,9 @@ class Replayer:
         return pace
 
 
-def with_links(cluster: Cluster, factor: Callable[[str, str], tuple[float, float]], later_s: float = 0.0) -> Cluster:
-    """`cluster` with each link's (bandwidth, latency) multiplied by `factor` of its hosts, and `later_s` added."""
-    links = {}
-    for pair in cluster.links:
-        link = cluster.links[pair]
-        bandwidth, latency = factor(*pair)
-        links[pair] = replace(
-            link,
-            bandwidth_bytes_per_s=link.bandwidth_bytes_per_s * bandwidth,
-            latency_s=link.latency_s * latency + later_s,
-        )
+def _delayed(cluster: Cluster, later_s: float) -> Cluster:
+    """`cluster` with `later_s` added to each link's latency."""
+    links = {pair: replace(link, latency_s=link.latency_s + later_s) for pair, link in cluster.links.items()}
     return replace(cluster, links=links)
 
 

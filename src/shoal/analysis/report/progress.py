@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import Any, TextIO
+from typing import Any
 
 from rich.console import Group, RenderableType
 from rich.live import Live as RichLive
@@ -287,25 +287,17 @@ class Display(ExitStack):
 class JsonLines(Display):
     """One JSON object per report and nothing else, for scripts."""
 
-    def __init__(self, progress: Progress, out: TextIO | None = None) -> None:
-        super().__init__(progress)
-        self._out = out
-
     def __call__(self, report: Report) -> None:
-        self.write({"kind": report.kind, **report.fields})
+        json_line({"kind": report.kind, **report.fields})
 
     def note(self, text: str) -> None:
         """Ignored: scripts find the same facts in the last line, the summary."""
 
-    def write(self, line: Mapping[str, Any]) -> None:
-        json_line(line, self._out)
 
-
-def json_line(value: Mapping[str, Any], out: TextIO | None = None) -> None:
-    """Write `value` as one line in a single call, because other threads write lines too."""
-    file = sys.stdout if out is None else out
-    file.write(f"{to_json(value)}\n")
-    file.flush()
+def json_line(value: Mapping[str, Any]) -> None:
+    """Print `value` as one line in a single call, because other threads write lines too."""
+    sys.stdout.write(f"{to_json(value)}\n")
+    sys.stdout.flush()
 
 
 class Plain(Display):
@@ -375,10 +367,8 @@ class Live(Plain):
         return Group(head, metrics, figures, *lines)
 
 
-def display(progress: Progress, *, as_json: bool = False, console: Console | None = None) -> Display:
-    """The display for standard output: JSON lines if requested, live on a terminal, else plain lines."""
-    if as_json:
-        return JsonLines(progress)
+def display(progress: Progress, *, console: Console | None = None) -> Display:
+    """The display for standard output: live on a terminal, else plain lines."""
     console = console or Console()
     return Live(progress, console) if console.is_terminal else Plain(progress, console)
 

@@ -39,8 +39,7 @@ class Preview:
 
     @classmethod
     def of(cls, job: Job) -> Preview:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", Notice)  # the run shows them
+        with warnings.catch_warnings(action="ignore", category=Notice):  # the run shows them
             corpus = loading.load_corpus(job)
         return cls([_shortened(example) for example in examples_of(corpus, 1, held_out=False)], class_counts(corpus))
 

@@ -13,7 +13,7 @@ from shoal.analysis.report.live.following import Follower
 from shoal.analysis.report.live.watching import looks
 from shoal.analysis.report.page import sections
 from shoal.analysis.report.page.content import Epochs, Told
-from shoal.analysis.report.progress import Display, JsonLines, Live, Plain, Progress
+from shoal.analysis.report.progress import Display, JsonLines, Live, Plain, Progress, json_line
 from shoal.analysis.report.summary import Summary
 from shoal.analysis.report.tables import cause_table, layer_table
 from shoal.runtime.loop.report_fields import PlanFields, StartFields
@@ -55,7 +55,7 @@ def watch_text(follower: Follower, *, as_json: bool = False, console: Console | 
                     break
     summary = Summary.read(follower.folder)
     if as_json:
-        JsonLines(progress).write({"kind": "summary", **follower.told.summary})
+        json_line({"kind": "summary", **follower.told.summary})
     elif summary is None:
         console.print("killed: the run wrote no summary")
     else:

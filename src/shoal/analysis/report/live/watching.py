@@ -25,16 +25,16 @@ BEGIN_S, POLL_S = 60.0, 0.25
 """How long to wait for a run that does not exist yet, and how often to check."""
 
 
-def await_run(find: Callable[[], RunFolder], *, tell: Callable[[str], None], within: float = BEGIN_S) -> Follower:
+def await_run(find: Callable[[], RunFolder], *, tell: Callable[[str], None]) -> Follower:
     """A `Follower` of the run that `find` returns, once that run has begun.
 
     Args:
         tell: called once with a message if there is a wait.
 
     Raises:
-        UserError: from `find`, if there is still no run after `within` seconds.
+        UserError: from `find`, if there is still no run after `BEGIN_S` seconds.
     """
-    until, announced = time.monotonic() + within, False
+    until, announced = time.monotonic() + BEGIN_S, False
     while True:
         late = time.monotonic() >= until
         try:
@@ -47,7 +47,7 @@ def await_run(find: Callable[[], RunFolder], *, tell: Callable[[str], None], wit
                 raise
             doing = "no such run yet"
         if not announced:
-            tell(f"{doing}: waiting for it to begin, for {within:g} s at most")
+            tell(f"{doing}: waiting for it to begin, for {BEGIN_S:g} s at most")
             announced = True
         time.sleep(POLL_S)
 
