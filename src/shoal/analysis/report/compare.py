@@ -254,10 +254,15 @@ def _distance(a: float, b: float) -> float:
 
 
 def _differing(a: Mapping[str, Any], b: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
-    """Differing key → both values. A device or link that only one file has becomes a single key."""
+    """Differing key → both values. A device or link that only one file has becomes a single key.
+
+    The recorded defaults of a strategy count only if both runs have them.
+    """
     entries_a, entries_b = ({_entry(key) for key in keys} for keys in (a, b))
     out: dict[str, tuple[Any, Any]] = {}
     for key in dict.fromkeys([*a, *b]):
+        if key.startswith("defaults.") and not (key in a and key in b):
+            continue
         entry = _entry(key)
         if entry and entry in entries_a ^ entries_b:
             of = a if entry in entries_a else b
