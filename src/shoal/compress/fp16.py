@@ -16,8 +16,6 @@ from shoal.compress._lossy import Layout, Lossy, wide
 from shoal.utils.finite import finite
 from shoal.utils.registry import NoOptions
 
-Options = NoOptions
-
 _TOP = 15  # the largest magnitude is scaled to [2¹⁴, 2¹⁵), and cannot round up to fp16's infinity
 
 

@@ -8,8 +8,6 @@ from shoal.compress._lossy import decode_dense, encode_dense
 from shoal.compress._protocol import Codec, Packet
 from shoal.utils.registry import NoOptions
 
-Options = NoOptions
-
 
 class Dense:
     """One part: the elements in row-major order, in the tensor's dtype."""

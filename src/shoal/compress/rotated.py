@@ -28,8 +28,6 @@ from shoal.compress._fused import kernels_for
 from shoal.compress._lossy import CodecOptions, Layout, Lossy, received, wide
 from shoal.compress._protocol import Packet
 
-__all__ = ["Options", "Rotated"]
-
 Bits = Literal[8, 6, 4]
 GROUP = 64
 _HEADROOM = 16

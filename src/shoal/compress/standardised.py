@@ -28,8 +28,6 @@ from shoal.compress._lossy import CodecOptions, Layout, Lossy, received, wide
 from shoal.compress._protocol import Packet
 from shoal.compress.rotated import GROUP, _product, _rotation
 
-__all__ = ["Options", "Standardised"]
-
 PLANE_BYTES = GROUP // 8
 """One bit of each value of a group."""
 MOST_BITS = 15

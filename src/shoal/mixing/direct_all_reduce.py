@@ -15,11 +15,6 @@ from shoal.core.state import Block
 from shoal.core.world import Tag
 from shoal.mixing._two_hops import ordered_sum
 from shoal.mixing.all_reduce import AllReduce
-from shoal.utils import registry
-
-
-class Options(registry.Options):
-    """No options."""
 
 
 class DirectAllReduce(AllReduce):

@@ -8,9 +8,6 @@ from __future__ import annotations
 from shoal.core.state import Block
 from shoal.mixing._base import BaseMixing
 from shoal.mixing._protocol import Traits
-from shoal.utils.registry import NoOptions
-
-Options = NoOptions
 
 
 class Alone(BaseMixing):

@@ -21,11 +21,6 @@ from functools import partial
 from shoal.core.state import Block
 from shoal.mixing._factors import sum_by_factors
 from shoal.mixing.all_reduce import AllReduce
-from shoal.utils import registry
-
-
-class Options(registry.Options):
-    """No options."""
 
 
 class Poseidon(AllReduce):

@@ -22,9 +22,7 @@ from torch import Tensor
 from shoal.core.state import Block
 from shoal.mixing._averaging import Averaging
 from shoal.mixing._protocol import Traits
-from shoal.utils.registry import NoOptions
 
-Options = NoOptions
 WEIGHT = "sgp.weight"
 
 

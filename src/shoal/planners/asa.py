@@ -30,7 +30,6 @@ from shoal.planners._protocol import Draft, Problem, Score
 from shoal.planners._search import Search
 from shoal.utils.registry import NoOptions
 
-Options = NoOptions
 most_devices = 32
 adapts = True
 

@@ -17,7 +17,6 @@ from shoal.planners._candidates import best_of, tried
 from shoal.planners._protocol import Draft, Problem, Score
 from shoal.utils.registry import NoOptions
 
-Options = NoOptions
 free_cuts = True
 compares = True
 

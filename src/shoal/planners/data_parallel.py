@@ -13,7 +13,6 @@ from shoal.errors import UserError
 from shoal.planners._protocol import Draft, Problem, Score, Stage
 from shoal.utils.registry import NoOptions
 
-Options = NoOptions
 whole = True
 """The model is planned as a single layer."""
 

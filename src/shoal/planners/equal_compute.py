@@ -14,8 +14,6 @@ from shoal.planners._partition import StageCosts, partition
 from shoal.planners._protocol import Draft, Problem, Score
 from shoal.utils.registry import NoOptions
 
-Options = NoOptions
-
 
 def equal_compute(problem: Problem, options: NoOptions, score: Callable[[Draft], Score]) -> Draft:
     devices = devices_by_name(problem)

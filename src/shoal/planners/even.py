@@ -14,8 +14,6 @@ from shoal.planners._baseline import checked, devices_by_name, one_route
 from shoal.planners._protocol import Draft, Problem, Score
 from shoal.utils.registry import NoOptions
 
-Options = NoOptions
-
 
 def even(problem: Problem, options: NoOptions, score: Callable[[Draft], Score]) -> Draft:
     devices = devices_by_name(problem)

@@ -18,9 +18,6 @@ from functools import partial
 
 from shoal.schedule._list import Rules, list_schedule
 from shoal.schedule._protocol import Action, Schedule
-from shoal.utils.registry import NoOptions
-
-Options = NoOptions
 
 
 class _Rules(Rules):

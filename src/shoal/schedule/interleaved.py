@@ -25,9 +25,6 @@ from functools import partial
 
 from shoal.schedule._list import Line, Rules, list_schedule
 from shoal.schedule._protocol import Action, Schedule
-from shoal.utils.registry import NoOptions
-
-Options = NoOptions
 
 
 class _Rules(Rules):

@@ -22,9 +22,7 @@ from collections.abc import Mapping, Sequence
 
 from shoal.errors import UserError
 from shoal.schedule._protocol import Action, ActionKind, Schedule
-from shoal.utils.registry import NoOptions
 
-Options = NoOptions
 KINDS: tuple[ActionKind, ...] = "F", "B"
 
 
