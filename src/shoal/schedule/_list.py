@@ -113,6 +113,21 @@ class Rules(ABC):
     def rank(self, action: Action) -> tuple[int, ...]: ...
 
 
+class OneForwardOneBackward(Rules):
+    """Forward passes go first, while a stage holds at most `lead` more micro-batches for each stage behind it."""
+
+    def __init__(self, line: Line, lead: int) -> None:
+        super().__init__(line)
+        self._lead = lead
+
+    def allows(self, action: Action) -> bool:
+        held = self.line.forwards[action.stage] - self.line.backwards[action.stage]
+        return action.kind == "B" or held <= self._lead * self.line.behind[action.stage]
+
+    def rank(self, action: Action) -> tuple[int, ...]:
+        return (action.kind == "B", action.microbatch, action.stage)
+
+
 def list_schedule(
     devices: Sequence[str], microbatches: int, rules: Callable[[Line], Rules], *, split: bool = False
 ) -> Mapping[str, tuple[Action, ...]]:

@@ -14,18 +14,8 @@ from __future__ import annotations
 
 from functools import partial
 
-from shoal.schedule._list import Rules, list_schedule
-from shoal.schedule._protocol import Action, Schedule
+from shoal.schedule._list import OneForwardOneBackward, list_schedule
+from shoal.schedule._protocol import Schedule
 
-
-class _Rules(Rules):
-    def allows(self, action: Action) -> bool:
-        held = self.line.forwards[action.stage] - self.line.backwards[action.stage]
-        return action.kind == "B" or held <= 3 * self.line.behind[action.stage]
-
-    def rank(self, action: Action) -> tuple[int, ...]:
-        return (action.kind == "B", action.microbatch, action.stage)
-
-
-strategy: Schedule = partial(list_schedule, rules=_Rules)
+strategy: Schedule = partial(list_schedule, rules=partial(OneForwardOneBackward, lead=3))
 """Stage s of K holds at most min(3 (K - s) - 2, `microbatches`) micro-batches, wherever the stages are."""
