@@ -46,19 +46,19 @@ def setting(steps: int = 13, **options: Any) -> Setting:
 def test_rda_keeps_the_length_that_a_plain_mean_loses() -> None:
     for m in (1, 2, 4, 8):
         apart = list(3.0 * torch.eye(m, 12, dtype=torch.float64))
-        assert float(rda(apart, [1.0] * m).norm()) == pytest.approx(3.0)
+        assert float(rda([apart], [1.0] * m)[0].norm()) == pytest.approx(3.0)
         assert float(weighted_mean(apart, [1.0] * m).norm()) == pytest.approx(3.0 / m**0.5)
     pair = [torch.tensor([1.0, 0.0]), torch.tensor([0.0, 1.0])]
-    torch.testing.assert_close(rda(pair, [4.0, 1.0]), torch.tensor([0.9701, 0.2425]), atol=1e-4, rtol=0)
+    torch.testing.assert_close(rda([pair], [4.0, 1.0])[0], torch.tensor([0.9701, 0.2425]), atol=1e-4, rtol=0)
     torch.testing.assert_close(weighted_mean(pair, [4.0, 1.0]), torch.tensor([0.8, 0.2]))
 
 
 def test_who_weighs_nothing_is_not_there() -> None:
     vectors = list(torch.randn(3, 5, generator=torch.Generator().manual_seed(0)))
-    for merge in (rda, weighted_mean):
+    for merge in (lambda group, weights: rda([group], weights)[0], weighted_mean):
         torch.testing.assert_close(merge(vectors, [2.0, 0.0, 1.0]), merge(vectors[::2], [2.0, 1.0]))
         assert not merge(vectors, [0.0, 0.0, 0.0]).any()
-    assert not rda([vectors[0], -vectors[0]], [1.0, 1.0]).any()
+    assert not rda([[vectors[0], -vectors[0]]], [1.0, 1.0])[0].any()
     assert torch.equal(weighted_mean(vectors, [0.3] * 3), (vectors[0] + vectors[1] + vectors[2]) / 3)
 
 

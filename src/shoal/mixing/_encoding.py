@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Annotated, Self
 
 import torch
@@ -13,7 +14,7 @@ from torch import Tensor
 from shoal.compress import Codec, Packet, decode_into, encode_with_error, parse
 from shoal.core.encoded import encode
 from shoal.core.state import Block
-from shoal.core.world import Message, Payload, World, only_bytes
+from shoal.core.world import Message, Payload, World, dense, only_bytes
 from shoal.errors import BadMessage, Diverged
 from shoal.utils import registry
 from shoal.utils.finite import finite
@@ -153,6 +154,19 @@ def tensors_of(message: Message, layout: Sequence[Tensor]) -> list[Tensor]:
     if not all(finite(t) for t in found if t.is_floating_point()):
         raise BadMessage(message.source, tag.step, f"{tag.kind}{tag.part}: not finite")
     return [t.cpu() for t in found]
+
+
+def with_tail(body: Payload, tail: Tensor) -> Payload:
+    """`body` with the uncompressed `tail` appended."""
+    return Payload((*body.tensors, tail), body.nbytes + tail.nbytes, body.codec)
+
+
+def split_tail(message: Message) -> tuple[Message, Message]:
+    """The inverse of `with_tail`: `message` without its last tensor, and with only that."""
+    body = message.body
+    first = replace(body, tensors=body.tensors[:-1])
+    last = dense(*body.tensors[-1:])
+    return replace(message, body=first), replace(message, body=last)
 
 
 def _packet(body: Payload, like: Tensor) -> Packet:

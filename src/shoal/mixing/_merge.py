@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from shoal.core.state import Block
-from shoal.core.world import Message, Payload, dense
+from shoal.core.world import Message
 from shoal.errors import BadMessage
-from shoal.mixing._encoding import BucketCodec
+from shoal.mixing._encoding import BucketCodec, split_tail
 from shoal.mixing._guard import Guard
 
 NUMBERS = torch.frombuffer(bytearray(16), dtype=torch.float64)
@@ -32,9 +32,10 @@ class Merge:
 
     def __call__(self, block: Block, contributions: Sequence[Message]) -> Tensor:
         """The merged delta of `contributions`, given in peer order. An active guard excludes unusable ones."""
-        numbers = {message.source: self._numbers(message) for message in contributions}
+        parts = {message.source: split_tail(message) for message in contributions}
+        numbers = {peer: self._numbers(tail) for peer, (_, tail) in parts.items()}
         weights = {peer: tokens * tokens / steps if steps else 0.0 for peer, (steps, tokens) in numbers.items()}
-        reads = {message.source: partial(self._unpacked, block, message) for message in contributions}
+        reads = {peer: partial(self._coded.unpack_from, packet, block.g) for peer, (packet, _) in parts.items()}
         t = contributions[0].tag.step
         if self._guard.robust:
             return block.layout.clear_padding(self._guard.mean(t, reads, weights, centre=torch.zeros_like(block.g)))
@@ -49,16 +50,14 @@ class Merge:
                 for (name, piece), *of_each in zip(block.pieces(total), *pieces, strict=True)
                 if not any(fnmatchcase(name, pattern) for pattern in self._plain)
             ]
-            for (piece, _), mean in zip(chosen, _rda_of_each([vectors for _, vectors in chosen], shares), strict=True):
+            for (piece, _), mean in zip(chosen, rda([vectors for _, vectors in chosen], shares), strict=True):
                 piece.copy_(mean)
         return block.layout.clear_padding(total)
 
     def _numbers(self, message: Message) -> tuple[float, float]:
-        """The (steps, tokens) of a contribution; zeros if they are invalid and the guard is on."""
+        """The (steps, tokens) in a contribution's tail; zeros if they are invalid and the guard is on."""
         try:
-            steps, tokens = (
-                Message(message.source, message.tag, dense(*message.body.tensors[-1:])).one(NUMBERS).tolist()
-            )
+            steps, tokens = message.one(NUMBERS).tolist()
             if steps < 0 or tokens < 0 or (tokens and not steps):
                 raise BadMessage(message.source, message.tag.step, f"{tokens:g} tokens in {steps:g} steps")
         except BadMessage:
@@ -66,10 +65,6 @@ class Merge:
                 raise
             return 0.0, 0.0
         return steps, tokens
-
-    def _unpacked(self, block: Block, message: Message) -> Tensor:
-        body = Payload(message.body.tensors[:-1], message.body.nbytes, message.body.codec)
-        return self._coded.unpack_from(Message(message.source, message.tag, body), block.g)
 
 
 def weighted_mean(vectors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
@@ -83,13 +78,11 @@ def weighted_mean(vectors: Sequence[Tensor], weights: Sequence[float]) -> Tensor
     return total.div_(sum(weight / top for weight in weights))
 
 
-def rda(vectors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-    """Radial-directional averaging: the mean direction, scaled to the mean norm; zero if the directions cancel."""
-    return _rda_of_each([vectors], weights)[0]
+def rda(groups: Sequence[Sequence[Tensor]], weights: Sequence[float]) -> list[Tensor]:
+    """Radial-directional averaging of each group: the mean direction, scaled to the mean norm; zero if they cancel.
 
-
-def _rda_of_each(groups: Sequence[Sequence[Tensor]], weights: Sequence[float]) -> list[Tensor]:
-    """`rda` of each group. It reads all norms in two batches, because on a GPU each read waits for the device."""
+    It reads all norms in two batches, because on a GPU each read waits for the device.
+    """
     norms = iter(_norms([vector for vectors in groups for vector in vectors]))
     lengths = [[next(norms) for _ in vectors] for vectors in groups]
     directions = [

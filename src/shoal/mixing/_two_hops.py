@@ -22,7 +22,7 @@ from torch import Tensor
 from shoal.compress import Codec
 from shoal.core.state import Block
 from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, Work, World, chunks, dense
-from shoal.mixing._encoding import BucketCodec
+from shoal.mixing._encoding import BucketCodec, split_tail, with_tail
 from shoal.mixing._guard import Guard
 from shoal.mixing._residuals import Residuals, step_number
 from shoal.mixing._spares import Spares
@@ -202,7 +202,7 @@ class CompressedSum:
             return await two_hops(world, peers, Tag(kind, t, (*block.key, k)), bodies[k], add, pending)
 
         encode = partial(self._encode, block, vector, tails, t, cuts)
-        timing = [[_with_tail(size, tail) for size in piece] for piece, tail in zip(sizes, tails, strict=True)]
+        timing = [[with_tail(size, tail) for size in piece] for piece, tail in zip(sizes, tails, strict=True)]
         bodies = await world.run(encode, _work(kind, block, 4), timing=timing)
         pieces = [world.spawn(total(k), kind) for k in range(len(cuts))]
         sums = [await piece for piece in pieces]
@@ -263,7 +263,7 @@ class CompressedSum:
             self._keep_residual(block, WORKER_RESIDUAL, slice(None), left)
         else:
             bodies = [[self._coded.pack_any(block, vector[c], t, 0, k) for k, c in enumerate(row)] for row in cuts]
-        return [[_with_tail(body, tail.clone()) for body in piece] for piece, tail in zip(bodies, tails, strict=True)]
+        return [[with_tail(body, tail.clone()) for body in piece] for piece, tail in zip(bodies, tails, strict=True)]
 
     def _add(self, block: Block, tail: Tensor, t: int, cut: slice, parts: Sequence[Message]) -> Payload:
         """The encoded sum of this worker's chunk. Also writes the sum of the tails, which every owner receives."""
@@ -280,10 +280,9 @@ class CompressedSum:
         """Add the decoded `parts` to `total`, and write the sum of their tails into `tail`."""
         tails = torch.zeros_like(tail)
         for message in parts:
-            *parts_of_it, last = message.body.tensors or (tail,)
-            body = Payload(tuple(parts_of_it), message.body.nbytes, message.body.codec)
-            tails.add_(Message(message.source, message.tag, dense(last)).one(tail, finite=False))
-            self._coded.unpack_into(Message(message.source, message.tag, body), total, add=True)
+            packet, last = split_tail(message)
+            tails.add_(last.one(tail, finite=False))
+            self._coded.unpack_into(packet, total, add=True)
         tail.copy_(tails)
 
     def _write(
@@ -330,7 +329,7 @@ class OneHopSum(CompressedSum):
         sends = list[Task[None]]()
         if world.me in peers:
             encode = partial(self._encode, block, vector, [tail], t, [[slice(0, block.numel)]])
-            size = _with_tail(self._coded.size(block.numel, block.g.dtype), tail)
+            size = with_tail(self._coded.size(block.numel, block.g.dtype), tail)
             ((body,),) = await world.run(encode, _work(kind, block, 4), timing=[[size]])
             sends = [world.spawn(world.send(peer, tag, body), kind) for peer in peers if peer != world.me]
             self._spares.forward(block, tag, body)
@@ -344,11 +343,6 @@ class OneHopSum(CompressedSum):
         await world.run(add, _work(kind, block, len(peers) + 1))
         for send in sends:
             await send
-
-
-def _with_tail(body: Payload, tail: Tensor) -> Payload:
-    """`body` with the uncompressed `tail` appended."""
-    return Payload((*body.tensors, tail), body.nbytes + tail.numel() * tail.element_size(), body.codec)
 
 
 def _work(kind: str, block: Block, vectors: float) -> Work:

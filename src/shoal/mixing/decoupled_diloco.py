@@ -38,7 +38,7 @@ from shoal.core.state import Block
 from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, dense, only_bytes, patiently
 from shoal.errors import BadMessage
 from shoal.mixing import diloco
-from shoal.mixing._encoding import BucketCodec, CodecName
+from shoal.mixing._encoding import BucketCodec, CodecName, with_tail
 from shoal.mixing._merge import NUMBERS, Merge
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._rounds import (
@@ -304,7 +304,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         if not self._codec.codec.lossless:
             residual = block.layout.clear_padding(wanted.sub_(self._codec.unpack(body, wanted)))
         snapshot = Snapshot(block.x.to(wanted.dtype, copy=True), residual)
-        return Payload((*body.tensors, numbers), body.nbytes + NUMBERS.nbytes, body.codec), snapshot
+        return with_tail(body, numbers), snapshot
 
     # ------------------------------------------------------------------------------------------------ rounds
 

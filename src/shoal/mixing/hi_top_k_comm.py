@@ -30,7 +30,7 @@ from shoal.compress import parse
 from shoal.core.state import Block
 from shoal.core.world import Message, Owners, Payload, Peer, Tag, chunks, dense
 from shoal.mixing._base import options_of
-from shoal.mixing._encoding import BucketCodec, CodecName, FeedbackOptions
+from shoal.mixing._encoding import BucketCodec, CodecName, FeedbackOptions, split_tail, with_tail
 from shoal.mixing._protocol import Context
 from shoal.mixing._residuals import Residuals, step_number
 from shoal.mixing._two_hops import WORKER_RESIDUAL, PendingSends, two_hops
@@ -164,7 +164,7 @@ class HiTopKComm(AllReduce):
             body = coded.pack_any(block, total[cut], t, shard)
             if not coded.codec.lossless:
                 torch.sub(total[cut], coded.unpack(body, total[cut]), out=missing[cut])
-            bodies.append(Payload((*body.tensors, tail), body.nbytes + dense(tail).nbytes, body.codec))
+            bodies.append(with_tail(body, tail))
         if WORKER_RESIDUAL in block.mixing_state and finite(total[span]):
             self._residuals.keep(block, WORKER_RESIDUAL, block.layout.clear_padding(missing))
         return bodies
@@ -176,7 +176,7 @@ class HiTopKComm(AllReduce):
         for shard, of_islands in zip(held, messages, strict=True):
             tail = total[shards.tail(shard)]
             for message in of_islands:
-                packet, last = _split_last(message)
+                packet, last = split_tail(message)
                 coded.unpack_into(packet, total[shards.cuts[shard]], add=True)
                 tail.add_(last.one(tail, finite=False))
         block.layout.clear_padding(total[: block.numel])
@@ -188,21 +188,13 @@ def _write(block: Block, wire: Tensor, shards: ShardLayout, sums: Sequence[Messa
     """Write the island's shards into `wire`; return its `Block.square_norm`, added up from theirs."""
     squares: list[float] = []
     for message in sums:
-        values, last = _split_last(message)
+        values, last = split_tail(message)
         part = wire[shards.span(message.source)]
         part.copy_(values.one(part, finite=False))
         like = torch.empty(len(shards.held_by(message.source)), dtype=torch.float64)
         squares += last.one(like, finite=False).tolist()
     weight = float(wire[block.numel])
     return sum(squares) / weight / weight if weight else 0.0
-
-
-def _split_last(message: Message) -> tuple[Message, Message]:
-    """`message` without its last tensor, and with only that."""
-    body = message.body
-    first = replace(body, tensors=body.tensors[:-1])
-    last = dense(*body.tensors[-1:])
-    return replace(message, body=first), replace(message, body=last)
 
 
 strategy = HiTopKComm

@@ -37,7 +37,7 @@ from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, dense, only
 from shoal.errors import UserError
 from shoal.mixing._base import BaseMixing, options_of
 from shoal.mixing._borrowed import RemoteBucket
-from shoal.mixing._encoding import BucketCodec, CodecName, refuse_coarse
+from shoal.mixing._encoding import BucketCodec, CodecName, refuse_coarse, split_tail, with_tail
 from shoal.mixing._protocol import Context, Traits
 from shoal.utils import registry
 from shoal.utils.units import WrongValueError
@@ -191,9 +191,8 @@ class Zero(BaseMixing):
         if is_dense(coded.codec):
             return dense(vector)
         encode = partial(coded.pack_any, block, vector[: block.numel], t)
-        tail = dense(vector[block.numel :])
         body = await self.compute("encode", encode, 2 * block.nbytes, timing=coded.size(block.numel, vector.dtype))
-        return Payload((*body.tensors, *tail.tensors), body.nbytes + tail.nbytes, body.codec)
+        return with_tail(body, vector[block.numel :])
 
     def _broadcast(self, block: Block, tag: Tag, body: Payload) -> list[Task[None]]:
         world = self.world
@@ -235,11 +234,11 @@ def _unpack(coded: BucketCodec, block: Block, message: Message, like: Tensor) ->
     if is_dense(coded.codec):
         return message.one(like, finite=False)
     vector = torch.empty_like(like)
-    parts = message.body.tensors
+    packet, last = split_tail(message)
     elements = vector[: block.numel]
     tail = vector[block.numel :]
-    coded.unpack_into(replace(message, body=replace(message.body, tensors=parts[:-1])), elements)
-    tail.copy_(replace(message, body=dense(*parts[-1:])).one(tail, finite=False))
+    coded.unpack_into(packet, elements)
+    tail.copy_(last.one(tail, finite=False))
     block.layout.clear_padding(elements)
     return vector
 
