@@ -107,7 +107,7 @@ class Averaging(BaseMixing):
         messages, sends = await self.swap(tag, row, dense(source))
         reuse = row.relays is None  # received tensors are not being forwarded
         combine = partial(self._combine, block, row.takes, messages, tag.step, source, reuse=reuse)
-        mixed = await self.compute("mix", combine, (len(messages) + 2) * _nbytes(source), timing=source)
+        mixed = await self.compute("mix", combine, (len(messages) + 2) * source.nbytes, timing=source)
         for send in sends:
             await send
         return mixed
@@ -166,7 +166,7 @@ class Averaging(BaseMixing):
         """
         if self.guard.robust and len(group) > 1:
             return await self._robust_average(block, group, tag, source, centre or partial(torch.zeros_like, source))
-        touched = 2.0 * _nbytes(source)
+        touched = 2.0 * source.nbytes
         total = await self.compute("mix", partial(self._copy, block, tag.step, source), touched, timing=source)
         if len(group) == 1:
             return total
@@ -191,7 +191,7 @@ class Averaging(BaseMixing):
             found = self.guard.mean(tag.step, every, alike, centre=centre())
             return found.to(block.g.dtype)
 
-        found = await self.compute("mix", mean, (len(group) + 1.0) * _nbytes(source), timing=source)
+        found = await self.compute("mix", mean, (len(group) + 1.0) * source.nbytes, timing=source)
         for send in sends:
             await send
         return found
@@ -261,10 +261,6 @@ def without_missing(takes: Mapping[Peer, float], me: Peer, found: Mapping[Peer, 
         return takes
     kept = {peer: weight for peer, weight in takes.items() if peer not in missing}
     return kept | {me: kept[me] + sum(takes[peer] for peer in missing)}
-
-
-def _nbytes(source: Tensor) -> int:
-    return source.numel() * source.element_size()
 
 
 def _divide(total: Tensor, group: Sequence[Peer], tag: Tag) -> Tensor:

@@ -93,9 +93,9 @@ class Estimates(BaseMixing):
     def base(self, block: Block, t: int) -> Tensor:
         """The parameters that the local optimizer steps from at step t, as a new tensor."""
 
-    @abstractmethod
     def outgoing(self, block: Block, t: int) -> Tensor:
-        """The vector to send after step t, which `factors` folds into the estimate."""
+        """The vector to send after step t, which `factors` folds into the estimate; by default the estimate's error."""
+        return block.x - self.own(block)
 
     def factors(self, message_step: int) -> tuple[float, float]:
         """(a, b) such that the message C(z) of step `message_step` sets an estimate to ``a · estimate + b · C(z)``."""

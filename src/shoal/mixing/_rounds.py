@@ -125,7 +125,7 @@ class Syncer:
         await until(self._changed, condition, self._world.me, f"round {self.round + 1} of {self._block.spec.name}")
 
 
-async def until(changed: asyncio.Event, condition: Callable[[], bool], me: Peer, what: str) -> None:
+async def until(changed: asyncio.Event, condition: Callable[[], bool], me: Peer, what: str, *, step: int = 0) -> None:
     """Wait until `condition()`, checking whenever `changed` is set. A replay waits here for the recorded run's events.
 
     Raises:
@@ -137,7 +137,7 @@ async def until(changed: asyncio.Event, condition: Callable[[], bool], me: Peer,
                 changed.clear()
                 await changed.wait()
     except TimeoutError:
-        raise Late(me, 0, f"{what} did not come within {DEADLINE_S:g} s") from None
+        raise Late(me, step, f"{what} did not come within {DEADLINE_S:g} s") from None
 
 
 class LeadTracker:

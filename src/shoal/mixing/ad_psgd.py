@@ -37,10 +37,10 @@ from torch import Tensor
 from shoal.core.decisions import decide_at_leader
 from shoal.core.state import Block
 from shoal.core.world import Key, Message, Owners, Peer, Tag, Task, dense, patiently
-from shoal.errors import Late
 from shoal.mixing._averaging import Averaging
 from shoal.mixing._base import options_of
 from shoal.mixing._protocol import Context, Traits
+from shoal.mixing._rounds import until
 from shoal.utils import registry
 from shoal.utils.finite import finite
 
@@ -48,8 +48,6 @@ ASK = "ad-ask"
 MEAN = "ad-mean"
 DONE = "ad-done"
 CLOSED = "ad-closed"
-DEADLINE_S = 600.0
-"""How long a replay waits for the recorded order of events."""
 
 
 class Options(registry.Options):
@@ -277,16 +275,9 @@ class _Responder:
             Late: it never does, because the log is from another run.
         """
         due = self._world.decide(f"{what} {self._block.spec.name}", now)
-        if now >= due:
-            return
-        try:
-            async with asyncio.timeout(DEADLINE_S):
-                while count() < due:
-                    self._changed.clear()
-                    await self._changed.wait()
-        except TimeoutError:
-            why = f"turn {due} of {what} on {self._block.spec.name} did not come within {DEADLINE_S:g} s"
-            raise Late(self._world.me, due, why) from None
+        if now < due:
+            turn = f"turn {due} of {what} on {self._block.spec.name}"
+            await until(self._changed, lambda: count() >= due, self._world.me, turn, step=due)
 
     def _average(self, message: Message) -> Tensor:
         mine = self._block.x if self._averaged is None else self._averaged

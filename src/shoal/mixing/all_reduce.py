@@ -59,7 +59,7 @@ class AllReduce(BaseMixing):
         if self.guard.on and not self.gate.expects_overflow:
             await self.compute("guard", partial(self._discard_if_not_finite, block, t), 0.0)
         if block.spec.rows:
-            square_norm = await sum_by_factors(self.world, block, t)
+            square_norm = await self.reduce_factors(block, t)
         else:
             square_norm = await self.reduce(block, block.wire, t)
         await self.clip_and_step(block, t, square=square_norm)
@@ -69,6 +69,10 @@ class AllReduce(BaseMixing):
         if not block.own_gradient_finite():
             block.wire.zero_()
             self.guard.refuse(self.world.me, t, "its gradient is not finite")
+
+    async def reduce_factors(self, block: Block, t: int) -> None:
+        """Sum the bucket's gradients by sending their factors."""
+        await sum_by_factors(self.world, block, t)
 
     async def reduce(self, block: Block, wire: Tensor, t: int) -> float | None:
         """Replace `wire`, which is laid out like `block.wire`, by its sum over workers. A subclass that learns the

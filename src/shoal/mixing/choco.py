@@ -57,8 +57,5 @@ class Choco(Estimates):
     def base(self, block: Block, t: int) -> Tensor:
         return self.estimate(block, t).sub_(self.own(block)).mul_(self.gamma).add_(block.x)
 
-    def outgoing(self, block: Block, t: int) -> Tensor:
-        return block.x - self.own(block)
-
 
 strategy = Choco

@@ -36,9 +36,6 @@ class DCD(Estimates):
             return mixed
         return mixed.add_(block.x - self.own(block).to(block.x.dtype))  # zero, unless the user's loop has written x
 
-    def outgoing(self, block: Block, t: int) -> Tensor:
-        return block.x - self.own(block)
-
     def after_send(self, block: Block) -> None:
         block.step(self.own(block), 0.0)
 

@@ -157,15 +157,13 @@ class Gossip(Averaging):
             if self.guard.robust:
                 row = self.guard.row(own, received, without_missing(takes, self.world.me, received))
                 return block.layout.clear_padding(mixed.add_(row.sub_(own)))
-            reads = {peer: partial(_itself, theirs) for peer, theirs in received.items()}
-        for peer, read in reads.items():
-            mixed.add_(read().sub_(own), alpha=takes[peer])
+            vectors = received.items()
+        else:
+            vectors = ((peer, read()) for peer, read in reads.items())
+        for peer, theirs in vectors:
+            mixed.add_(theirs.sub_(own), alpha=takes[peer])
         block.layout.clear_padding(mixed)
         return mixed
-
-
-def _itself(x: Tensor) -> Tensor:
-    return x
 
 
 def traits(options: Options | None) -> Traits:

@@ -28,14 +28,8 @@ class Poseidon(AllReduce):
 
     traits = replace(AllReduce.traits, seeks_factors=True)
 
-    async def update(self, block: Block, t: int) -> None:
-        if not block.spec.rows:
-            await super().update(block, t)
-            return
-        if self.guard.on and not self.gate.expects_overflow:
-            await self.compute("guard", partial(self._discard_if_not_finite, block, t), 0.0)
+    async def reduce_factors(self, block: Block, t: int) -> None:
         await sum_by_factors(self.world, block, t, otherwise=partial(self.reduce, block, block.wire, t))
-        await self.clip_and_step(block, t)
 
 
 strategy = Poseidon

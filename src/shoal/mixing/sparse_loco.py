@@ -15,7 +15,7 @@ Source: "Communication Efficient LLM Pre-training with SparseLoCo", 2025.
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any, Literal, Self
 
@@ -25,7 +25,7 @@ from torch import Tensor
 
 from shoal.compress import parse
 from shoal.core.state import Block
-from shoal.core.world import Message, Payload, Peer, Tag, Task
+from shoal.core.world import Message, Payload, Peer, Tag
 from shoal.mixing import diloco
 from shoal.mixing._encoding import BucketCodec, CodecName
 from shoal.mixing._protocol import Context, Traits
@@ -109,20 +109,11 @@ class SparseLoCo(diloco.DiLoCo):
         peers = block.owners.peers
         others = [peer for peer in peers if peer != self.world.me]
         messages, sends = await self.swap_direct(tag, others, peers, body)
-        mean = partial(self._guarded, tag.step) if self.guard.on else self._mean
-        add = partial(mean, block, peers, messages, body)
+        add = partial(self._mean, block, tag.step, messages, body)
         found = await self.compute("outer", add, (len(peers) + 1.0) * block.nbytes, timing=block.g)
-        await _all(sends)
+        for send in sends:
+            await send
         return found
-
-    def _mean(self, block: Block, peers: Sequence[Peer], messages: Mapping[Peer, Message], body: Payload) -> Tensor:
-        """The mean, summed in peer order so that all workers get the same bits."""
-        like = block.g
-        shares = (
-            self._codec.unpack_from(messages[peer], like) if peer in messages else self._codec.unpack(body, like)
-            for peer in peers
-        )
-        return self._mean_of(block, shares, len(peers))
 
     def _mean_of(self, block: Block, shares: Iterable[Tensor], count: int) -> Tensor:
         total = torch.zeros_like(block.g)
@@ -134,13 +125,13 @@ class SparseLoCo(diloco.DiLoCo):
         block.layout.clear_padding(total)
         return total.div_(count) if senders is None else total.div_(senders.clamp_(min=1))
 
-    def _guarded(
-        self, t: int, block: Block, peers: Sequence[Peer], messages: Mapping[Peer, Message], body: Payload
-    ) -> Tensor:
-        """`_mean` over the contributions that the guard accepts."""
-        like = block.g
-        reads = {peer: partial(self._codec.unpack_from, message, like) for peer, message in messages.items()}
-        reads[self.world.me] = partial(self._codec.unpack, body, like)
+    def _mean(self, block: Block, t: int, messages: Mapping[Peer, Message], body: Payload) -> Tensor:
+        """The mean of the contributions that the guard accepts, in peer order so that all get the same bits."""
+        peers = block.owners.peers
+        reads = {peer: partial(self._codec.unpack_from, message, block.g) for peer, message in messages.items()}
+        reads[self.world.me] = partial(self._codec.unpack, body, block.g)
+        if not self.guard.on:
+            return self._mean_of(block, (reads[peer]() for peer in peers), len(peers))
         weights = dict.fromkeys(peers, 1.0)
         if self._over == "senders" and not self.guard.robust:
             usable = self.guard.usable(t, reads, weights)
@@ -150,13 +141,7 @@ class SparseLoCo(diloco.DiLoCo):
         return mean
 
 
-async def _all(sends: Sequence[Task[None]]) -> None:
-    for send in sends:
-        await send
-
-
-def rhythm(options: Options) -> tuple[int, int]:
-    return diloco.rhythm(options)
+rhythm = diloco.rhythm
 
 
 strategy = SparseLoCo
