@@ -59,7 +59,7 @@ def edges_of(graph: OpGraph, stages: Sequence[Stage]) -> tuple[Edge, ...]:
 
 def _whole(problem: Problem, estimator: Estimator, stage: Stage) -> Segment:
     """A segment for the uncut model. Its work comes from the plan's costs, unless it was timed on this device."""
-    timed = estimator.work(stage) if problem.durations else None
+    timed = estimator.parts.work(stage) if problem.durations else None
     work = timed if timed is not None and timed.timed is not None else None
     return Segment(name="all", device=stage.device, work=work, recompute=problem.recompute)
 
@@ -70,7 +70,7 @@ def _segment(problem: Problem, estimator: Estimator, stage: Stage, at: int, dept
         device=stage.device,
         ops=problem.graph.ops_of(stage.layers),
         layers=tuple(dict.fromkeys(_told(problem.graph.layers[k], stage) for k in stage.layers)),
-        work=estimator.work(stage),
+        work=estimator.parts.work(stage),
         recompute=problem.recompute,
         team=stage.team,
     )

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import pairwise
 
 from shoal.planners._check import check, check_memory
-from shoal.planners._protocol import Draft, Problem, Score, Stage
+from shoal.planners._protocol import Draft, Problem, Score
 from shoal.planners._split import over
+from shoal.planners._state import Pipe, State
 from shoal.planners.memory_limits import Memory
 
 
@@ -20,10 +20,8 @@ def devices_by_name(problem: Problem) -> list[str]:
 
 def one_route(problem: Problem, devices: Sequence[str | tuple[str, ...]], cuts: Sequence[int]) -> Draft:
     """A single pipeline in which device (or tensor-parallel group) n computes layers ``cuts[n]:cuts[n + 1]``."""
-    teams = [(own,) if isinstance(own, str) else own for own in devices]
-    bounds = zip(teams, pairwise(cuts), strict=True)
-    stages = tuple(Stage(first, tuple(range(i, j)), tuple(others)) for (first, *others), (i, j) in bounds)
-    return Draft(routes=((problem.batch, stages),), micro=min(problem.micro, problem.batch))
+    teams = tuple((own,) if isinstance(own, str) else own for own in devices)
+    return State((Pipe(problem.batch, teams, tuple(cuts)),), min(problem.micro, problem.batch)).draft
 
 
 def checked(problem: Problem, draft: Draft, score: Callable[[Draft], Score]) -> Draft:

@@ -21,7 +21,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, lru_cache, partial
 
-from shoal.core.plan import Work
 from shoal.planners._chain import Chain
 from shoal.planners._equivalence import Alike
 from shoal.planners._exchange import exchange
@@ -216,14 +215,6 @@ class Estimator:
     def part(self, stage: Stage, micro: int = 1) -> Part:
         """See `Parts.part`."""
         return self.parts.part(stage, micro)
-
-    def work(self, stage: Stage) -> Work:
-        """See `Parts.work`."""
-        return self.parts.work(stage)
-
-    def efficiency(self, stage: Stage) -> float:
-        """The fraction of its device's speed that the stage attains."""
-        return self.work(stage).efficiency
 
     def _memory(
         self,

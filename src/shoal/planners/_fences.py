@@ -65,8 +65,6 @@ class Fences:
 
     def looks(self, teams: Group) -> Hashable:
         """A cache key that is equal for pipelines with equivalent devices and links."""
-        if self.problem.codecs_see_names:
-            return teams
         return tuple(self._like(team) for team in teams), self._ways([team[0] for team in teams])
 
     def _ways(self, devices: Sequence[str]) -> Hashable:

@@ -105,15 +105,12 @@ def cheapest(
 
 def _choices(room: float, hold: DeviceDemand) -> Iterator[Chosen]:
     """Each strategy, configured to use the device's spare memory if there is any."""
-    known = registry.names("memory")
     yield "resident"
     for least, grows in (
         ({"name": "offload"}, ("room",)),
         ({"name": "window"}, ("room",)),
         ({"name": "window", "activations": 0}, ("room", "activations")),
     ):
-        if least["name"] not in known:
-            continue
         spare = FILLED * room - _footprint(hold, least)[0]
         if spare <= 0.0:
             yield least

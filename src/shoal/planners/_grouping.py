@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from heapq import heapreplace
-from itertools import pairwise
+from itertools import accumulate, pairwise
 
 from shoal.cluster import Cluster
 from shoal.errors import UserError
@@ -83,9 +83,7 @@ def _along[T: (str, tuple[str, ...])](
     members: Sequence[T], routes: int, speed: Callable[[T], float]
 ) -> tuple[tuple[T, ...], ...]:
     """Contiguous groups, cut where the cumulative speed is nearest to an equal share."""
-    sums = [0.0]
-    for member in members:
-        sums.append(sums[-1] + speed(member))
+    sums = list(accumulate(map(speed, members), initial=0.0))
     bounds = [0]
     for n in range(1, routes):
         first, last = bounds[-1] + 1, len(members) - (routes - n)

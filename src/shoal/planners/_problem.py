@@ -273,7 +273,6 @@ def _problem(job: Job, cluster: Cluster, graph: OpGraph, **more: Any) -> Problem
         state_bytes_per_element=max(map(state_bytes_per_element, job.by_mixing)),
         arriving_bytes_per_element=max(map(arriving_bytes_per_element, job.by_mixing)),
         codecs=link_codecs.coded_bytes(job, cluster, graph),
-        anonymous_codecs=True,
         recompute=job.plan.recompute,
         queue=job.plan.queue,
         refuses=lambda chosen, kind: refusal(job, chosen, kind) is not None,

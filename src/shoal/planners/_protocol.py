@@ -59,8 +59,8 @@ class Problem:
         durations: (layer name, device) → seconds per sample, for all of a device's layers or none. It takes
             precedence over `efficiency`.
         codecs: maps the uncompressed traffic on a pipeline's links to a function for compressed sizes. A policy may
-            compress a link according to its speed relative to the others.
-        anonymous_codecs: `codecs` depends only on speeds, not device names, so equivalent pipelines share results.
+            compress a link according to its speed relative to the others, but not its devices' names: equivalent
+            pipelines share results.
         recompute: use activation checkpointing.
         may_recompute: a device that offloads may choose activation checkpointing for itself.
         blocks: the layers that are checkpointed individually; None checkpoints each stage as a whole.
@@ -93,7 +93,6 @@ class Problem:
     efficiency: Mapping[tuple[str, str], float] = field(default_factory=dict)
     durations: Mapping[tuple[str, str], Took] = field(default_factory=dict)
     codecs: Callable[[Mapping[Link, float]], Coded] | None = None
-    anonymous_codecs: bool = False
     recompute: bool = False
     may_recompute: bool = True
     blocks: frozenset[str] | None = None
@@ -112,10 +111,6 @@ class Problem:
     experience: tuple[Case, ...] = ()
     overhead: Overhead = field(default_factory=Overhead)
     progress: Callable[[str], None] = lambda doing: None
-
-    @property
-    def codecs_see_names(self) -> bool:
-        return self.codecs is not None and not self.anonymous_codecs
 
 
 @dataclass(frozen=True, slots=True)

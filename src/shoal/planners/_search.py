@@ -46,7 +46,7 @@ class Search:
         """Score a pipeline, reusing the score of an equivalent one with its names replaced."""
         names = pipe.devices
         repeats = len(names) > len({*names})
-        if repeats or len(names) > SHORT or self.problem.codecs_see_names:
+        if repeats or len(names) > SHORT:
             return self.estimator.route(pipe.share, pipe.stages, micro)
         crossed, looks = self.estimator.alike.surroundings(names)
         key = looks, tuple(map(len, pipe.teams)), pipe.cuts, pipe.share, micro

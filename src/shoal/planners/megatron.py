@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from itertools import accumulate, pairwise
+from itertools import accumulate
 
 from pydantic import Field
 
@@ -22,7 +22,8 @@ from shoal.errors import UserError
 from shoal.planners._driver import fastest, rank
 from shoal.planners._estimate import Estimator
 from shoal.planners._grouping import micro_sizes
-from shoal.planners._protocol import Draft, Problem, Score, Stage
+from shoal.planners._protocol import Draft, Problem, Score
+from shoal.planners._state import Pipe, State
 from shoal.utils import registry
 
 most_devices = 64
@@ -65,19 +66,14 @@ def _drafts(problem: Problem, options: Options) -> Iterator[Draft]:
             for turns in _turns(problem, depth, last - first):
                 cuts = [0, *(first + n for n in accumulate(_equal(last - first, depth * turns)))]
                 cuts[-1] = len(problem.graph.layers)
-                layers = [tuple(range(a, z)) for a, z in pairwise(cuts)]
-                pipelines = (_stages(pipeline * turns, layers) for pipeline in _by(depth, used))
-                routes = tuple(zip(_equal(problem.batch, width), pipelines, strict=True))
-                yield from (Draft(routes=routes, micro=micro) for micro in micro_sizes(problem))
+                replicas = zip(_equal(problem.batch, width), _by(depth, used), strict=True)
+                pipes = tuple(Pipe(share, pipeline * turns, tuple(cuts)) for share, pipeline in replicas)
+                yield from (State(pipes, micro).draft for micro in micro_sizes(problem))
 
 
 def _turns(problem: Problem, depth: int, layers: int) -> tuple[int, ...]:
     """The possible numbers of stages per device."""
     return (1, 2) if problem.schedule == "interleaved" and 1 < depth <= layers // 2 else (1,)
-
-
-def _stages(teams: Sequence[tuple[str, ...]], layers: Sequence[tuple[int, ...]]) -> tuple[Stage, ...]:
-    return tuple(Stage(team[0], own, team[1:]) for team, own in zip(teams, layers, strict=True))
 
 
 def _equal(total: int, parts: int) -> list[int]:
