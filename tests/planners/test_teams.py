@@ -11,8 +11,9 @@ from shoal.analysis.report.planning import plan_lines
 from shoal.core.graph import OpGraph
 from shoal.core.graph.opgraph import group
 from shoal.core.plan import Costs, Plan
-from shoal.planners import Draft, Estimator, Problem, Stage, as_run, planning, routes_of
+from shoal.planners import Draft, Estimator, Problem, Stage, as_run, routes_of
 from shoal.planners._split import over
+from shoal.planners._write_out import prediction
 
 pytestmark = pytest.mark.system
 
@@ -105,7 +106,7 @@ def test_the_picture_has_a_line_for_each_member() -> None:
     costs = Costs(forward_flops=0.0, backward_flops=0.0)
     plan = Plan(
         routes=routes, blocks=(), sync=(), island={}, costs=costs, model_digest="", schedule="1f1b", micro=1,
-        prediction=planning.prediction(score, "estimate"),
+        prediction=prediction(score, "estimate"),
     )  # fmt: skip
     lines = plan_lines(plan, made.problem.cluster)
     told = [line.split()[:5] for line in lines[2:5]]

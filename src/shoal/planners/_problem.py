@@ -89,15 +89,6 @@ def _blocks(captured: Graph, loaded: LoadedJob | None) -> frozenset[str] | None:
     return frozenset(path for path, module in loaded.model.named_modules() if module in blocks)
 
 
-def problem_of(job: Job, cluster: Cluster) -> Problem:
-    """Load and capture the job's model, and return its problem.
-
-    Raises:
-        UserError: the model cannot be loaded or captured.
-    """
-    return loading.inspect_job(job, partial(pose_cut, job, cluster))[1]
-
-
 def pose_cut(job: Job, cluster: Cluster, loaded: LoadedJob) -> tuple[LoadedJob, Problem]:
     with _kernels_of(cluster):
         captured = loading.capture(job, loaded)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 from shoal.cluster import Cluster
+from shoal.core import loading
 from shoal.core.loading import LoadedJob
 from shoal.core.own_models import recomputation
 from shoal.core.plan import BlockSpec, Plan, Segment
@@ -19,29 +21,14 @@ from shoal.planners._estimate import Estimator
 from shoal.planners._fastest import fastest_solution
 from shoal.planners._fusion import fusion_notes
 from shoal.planners._moves import shifts
-from shoal.planners._problem import has_flag, pose, problem_of
+from shoal.planners._problem import has_flag, pose_cut
 from shoal.planners._protocol import Draft, Problem, Stage
 from shoal.planners._scoring import Judge, Scoring
 from shoal.planners._search import Search
 from shoal.planners._state import Pipe, State, alone
-from shoal.planners._write_out import for_mean_sample, prediction, write_out
+from shoal.planners._write_out import for_mean_sample
 from shoal.utils import registry
 from shoal.utils.text import clock
-
-__all__ = [
-    "DoesNotFit",
-    "Fitted",
-    "Judge",
-    "WrongGradients",
-    "fit",
-    "plan",
-    "pose",
-    "prediction",
-    "problem_of",
-    "under",
-    "with_blocks",
-    "write_out",
-]
 
 CLEARLY = 0.9
 """One machine is reported as faster if its step takes at most this fraction of the plan's: estimates are inexact."""
@@ -113,6 +100,15 @@ def fit(
         ),
         replace(solution.problem, cluster=cluster),
     )
+
+
+def problem_of(job: Job, cluster: Cluster) -> Problem:
+    """Load and capture the job's model, and return its problem.
+
+    Raises:
+        UserError: the model cannot be loaded or captured.
+    """
+    return loading.inspect_job(job, partial(pose_cut, job, cluster))[1]
 
 
 def _solved(attempts: Attempts) -> Solution:

@@ -14,6 +14,8 @@ from shoal.core.plan import Plan
 from shoal.core.world import World
 from shoal.job import Job
 from shoal.planners import Draft, Estimator, as_run, planning
+from shoal.planners._problem import pose
+from shoal.planners._write_out import write_out
 from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils import slices
@@ -24,8 +26,8 @@ LEAST = 1e-10
 def plan_of(job: Job, cluster: Cluster, draft: Draft) -> Plan:
     """What `draft`, which may have teams, means on `cluster`."""
     loaded = loading.load(job)
-    problem = planning.pose(job, cluster, loading.capture(job, loaded))
-    return planning.write_out(job, problem, *as_run(Estimator(problem), draft), model=loaded.model)
+    problem = pose(job, cluster, loading.capture(job, loaded))
+    return write_out(job, problem, *as_run(Estimator(problem), draft), model=loaded.model)
 
 
 def check_exact(job: Job, cluster: Cluster, draft: Draft | None = None, *, steps: int = 2) -> Plan:

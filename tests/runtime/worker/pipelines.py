@@ -20,6 +20,8 @@ from shoal.core.world import World
 from shoal.data import step_samples
 from shoal.job import Job, load
 from shoal.planners import Draft, Estimator, Stage, planning
+from shoal.planners._problem import pose
+from shoal.planners._write_out import write_out
 from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Simulation
 
@@ -80,9 +82,9 @@ def planned(job: Job, workers: int, make: Callable[[int], Draft]) -> Plan:
     """The plan of the draft that `make` makes for so many layers."""
     cluster = clusters.local(workers, islands=2 if workers > 1 else 1)
     loaded = loading.load(job)
-    problem = planning.pose(job, cluster, loading.capture(job, loaded))
+    problem = pose(job, cluster, loading.capture(job, loaded))
     draft = make(len(problem.graph.layers))
-    return planning.write_out(job, problem, draft, Estimator(problem)(draft), model=loaded.model)
+    return write_out(job, problem, draft, Estimator(problem)(draft), model=loaded.model)
 
 
 def trained(job: Job, plan: Plan, workers: int, steps: int = 2, **settings: object) -> dict[str, dict[str, Tensor]]:

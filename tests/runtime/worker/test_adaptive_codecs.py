@@ -20,7 +20,9 @@ from shoal.core.plan import Plan
 from shoal.core.world import Payload, Peer, Tag, World
 from shoal.errors import BadMessage
 from shoal.job import Job, load
-from shoal.planners import Draft, Estimator, planning
+from shoal.planners import Draft, Estimator
+from shoal.planners._problem import pose
+from shoal.planners._write_out import write_out
 from shoal.runtime.hooks.adaptive_codecs import CODECS
 from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Simulation
@@ -41,11 +43,11 @@ def line(first: float, second: float) -> Cluster:
 
 def planned(job: Job, cluster: Cluster) -> Plan:
     loaded = loading.load(job)
-    problem = planning.pose(job, cluster, loading.capture(job, loaded))
+    problem = pose(job, cluster, loading.capture(job, loaded))
     share, stages = route(8, [0, 1, 2], [1, 2], len(problem.graph.layers))
     named = tuple(type(s)(s.device.replace("worker-", "p000"), s.layers) for s in stages)
     draft = Draft(routes=((share, named),), micro=4)
-    return planning.write_out(job, problem, draft, Estimator(problem)(draft), model=loaded.model)
+    return write_out(job, problem, draft, Estimator(problem)(draft), model=loaded.model)
 
 
 def run(job: Job, plan: Plan, cluster: Cluster, steps: int = 8, wrap: Any = None) -> tuple[dict[str, Any], list[Event]]:

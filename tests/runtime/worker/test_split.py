@@ -23,6 +23,8 @@ from shoal.core.state import checkpoint
 from shoal.errors import UserError
 from shoal.job import Job, load
 from shoal.planners import Draft, Estimator, Stage, planning
+from shoal.planners._problem import pose
+from shoal.planners._write_out import write_out
 from shoal.runtime.export.export import export
 from shoal.runtime.worker import Report, RunFolder
 from shoal.simulation.jobs import rehearse
@@ -36,7 +38,7 @@ def scattered(job: Job, workers: int, rng: random.Random, share: int = 7) -> Pla
     """Some regions in unequal parts; layers, parts among them, on any device."""
     cluster = clusters.local(workers, islands=1)
     loaded = loading.load(job)
-    problem = planning.pose(job, cluster, loading.capture(job, loaded))
+    problem = pose(job, cluster, loading.capture(job, loaded))
     splits = []
     for region in problem.graph.regions:
         ends = sorted(rng.sample(range(1, region.units), rng.randint(1, min(3, region.units - 1))))
@@ -45,7 +47,7 @@ def scattered(job: Job, workers: int, rng: random.Random, share: int = 7) -> Pla
     layers = split(problem.graph, dict(splits)).layers
     stages = [Stage(f"worker-{rng.randrange(workers)}", (k,)) for k in range(len(layers))]
     draft = Draft(routes=((share, tuple(stages)),), micro=2, splits=tuple(splits))
-    return planning.write_out(job, problem, draft, Estimator(problem)(draft), model=loaded.model)
+    return write_out(job, problem, draft, Estimator(problem)(draft), model=loaded.model)
 
 
 def put_together(result: Mapping[str, Mapping[str, Tensor]]) -> dict[str, Tensor]:

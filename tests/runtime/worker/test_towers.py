@@ -14,7 +14,9 @@ from shoal.analysis.report.planning import plan_lines
 from shoal.core import loading
 from shoal.core.plan import Plan
 from shoal.job import Job, load
-from shoal.planners import Draft, Estimator, Stage, planning
+from shoal.planners import Draft, Estimator, Stage
+from shoal.planners._problem import pose
+from shoal.planners._write_out import write_out
 
 pytestmark = pytest.mark.system
 
@@ -22,13 +24,13 @@ pytestmark = pytest.mark.system
 def side_by_side(job: Job) -> Plan:
     """What both branches read, a part of each branch, and the rest, on four devices."""
     loaded = loading.load(job)
-    problem = planning.pose(job, clusters.local(4), loading.capture(job, loaded))
+    problem = pose(job, clusters.local(4), loading.capture(job, loaded))
     place = {"first": 0, "left.0": 1, "left.1": 1, "right.0": 2}
     held = [place.get(layer.name, 3) for layer in problem.graph.layers]
     layers = (tuple(k for k, at in enumerate(held) if at == stage) for stage in range(4))
     stages = tuple(Stage(f"worker-{n}", own) for n, own in enumerate(layers))
     draft = Draft(routes=((job.batch.size, stages),), micro=job.batch.micro)
-    return planning.write_out(job, problem, draft, Estimator(problem)(draft), model=loaded.model)
+    return write_out(job, problem, draft, Estimator(problem)(draft), model=loaded.model)
 
 
 @pytest.mark.parametrize("schedule", ["1f1b", "zero-bubble"])

@@ -2,7 +2,7 @@
 
 from shoal.simulation.jobs.evaluator import judge
 from shoal.simulation.jobs.outages import planned
-from shoal.simulation.jobs.replay import Difference, Recording, Replayed, replay
+from shoal.simulation.jobs.replay import Recording, replay
 from shoal.simulation.jobs.simulate import Rehearsal, rehearse
 
-__all__ = ["Difference", "Recording", "Rehearsal", "Replayed", "judge", "planned", "rehearse", "replay"]
+__all__ = ["Recording", "Rehearsal", "judge", "planned", "rehearse", "replay"]
