@@ -97,20 +97,14 @@ def test_messages_and_residual_share_no_memory_and_the_tensor_is_untouched() -> 
     assert x.tolist() == [1.0] * 8 and not bool(held(stream).any())
 
 
-def test_a_change_of_shape_drops_that_residual_only_and_is_reported() -> None:
-    told: list[tuple[str, tuple[int, ...], tuple[int, ...]]] = []
-    streams = {name: Stream(parse("top-k/0.1"), name, on_reset=lambda *what: told.append(what)) for name in ("a", "b")}
+def test_a_change_of_shape_drops_the_residual() -> None:
+    stream = Stream(parse("top-k/0.1"))
     x = torch.randn(6, 10, generator=Generator().manual_seed(3))
-    for stream in streams.values():
-        stream.encode(x)
-    kept = held(streams["b"]).clone()
+    stream.encode(x)
     fresh = Stream(parse("top-k/0.1"))
-    parts = streams["a"].encode(x[:4]).parts
-    assert told == [("a", (6, 10), (4, 10))]
+    parts = stream.encode(x[:4]).parts
     assert all(torch.equal(a, b) for a, b in zip(parts, fresh.encode(x[:4]).parts, strict=True))
-    assert held(streams["a"]).shape == (4, 10)
-    assert torch.equal(held(streams["b"]), kept)
-    Stream(parse("top-k/0.1")).encode(x)  # the first message is no change
+    assert held(stream).shape == (4, 10)
 
 
 @pytest.mark.parametrize("name", ["fp16", "top-k/0.1", "int8/16", "sign"])

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from pydantic import ValidationError
 
 from shoal.errors import UserError
-from shoal.topology import check, contraction, make, separate, settle, spectral
+from shoal.topology import check, make, separate, settle, spectral
 from topology.building import EXACT, assert_doubly_stochastic, matrices_of, peers_of
 
 
@@ -107,7 +107,6 @@ def test_matrices_are_taken_as_they_stand(tmp_path: Path) -> None:
         np.testing.assert_array_equal(w, expected)
     exact = np.linalg.svd(period[1] @ period[0] - 0.25, compute_uv=False)[0]
     assert spectral(topology, peers_of(4), {}) == pytest.approx(exact, abs=EXACT)
-    assert contraction(period) == pytest.approx(exact, abs=EXACT)
     with pytest.raises(UserError, match="matrices of 4 rows"):
         topology.period(peers_of(3), {})
 
@@ -117,11 +116,6 @@ def test_files_that_hold_no_matrices(tmp_path: Path, text: str) -> None:
     (tmp_path / "w.json").write_text(text)
     with pytest.raises(UserError, match="square matrices"):
         settled({"name": "matrices", "file": "w.json"}, tmp_path, 2)
-
-
-def test_an_empty_period_has_no_contraction() -> None:
-    with pytest.raises(ValueError, match="at least one"):
-        contraction([])
 
 
 @pytest.mark.parametrize(("n", "degree"), [(1, 1), (2, 1), (5, 1), (8, 1), (9, 3), (16, 2)])

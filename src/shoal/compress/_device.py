@@ -10,7 +10,7 @@ import torch
 from torch import Generator, Tensor
 
 from shoal.utils.finite import finite
-from shoal.utils.gpu import has_streams, to_device
+from shoal.utils.gpu import has_streams
 
 
 def at_hand(x: Tensor) -> bool:
@@ -51,8 +51,3 @@ def uniform(like: Tensor, generator: Generator) -> Tensor:
     if generator.device.type != like.device.type:
         generator = Generator(like.device).manual_seed(seed_of(generator))
     return torch.rand(like.shape, dtype=like.dtype, device=like.device, generator=generator)
-
-
-def sent(x: Tensor, device: torch.device) -> Tensor:
-    """Copy the host tensor `x` to `device` without blocking."""
-    return to_device(x, device)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import torch
 from torch import Generator, Tensor
 
@@ -12,8 +10,6 @@ from shoal.compress._lossy import wide
 from shoal.compress._protocol import Codec, Packet
 from shoal.errors import UserError
 from shoal.utils.finite import finite
-
-Shape = tuple[int, ...]
 
 
 class Stream:
@@ -26,18 +22,11 @@ class Stream:
     It is not valid for activations and their gradients, because consecutive micro-batches hold unrelated samples, nor
     for codecs whose `Codec.contraction` is 0, because the residual would grow without bound.
 
-    Args:
-        name: the tensor's name, for reporting.
-        on_reset: called with the name, old shape and new shape when a change of shape discards the residual.
-
     Source: Seide et al. (Interspeech 2014); Karimireddy et al., Error feedback fixes SignSGD (ICML 2019).
     """
 
-    def __init__(
-        self, codec: Codec, name: str = "", *, on_reset: Callable[[str, Shape, Shape], None] | None = None
-    ) -> None:
-        self.codec, self.name = codec, name
-        self._on_reset = on_reset
+    def __init__(self, codec: Codec) -> None:
+        self.codec = codec
         self._residual: Tensor | None = None
 
     @property
@@ -82,7 +71,5 @@ class Stream:
                 key="compress",
                 hint='for random-k write scale = "plain"; else choose a codec that shrinks the error',
             )
-        if old is not None and self._on_reset is not None:
-            self._on_reset(self.name, tuple(old.shape), tuple(x.shape))
         self._residual = torch.zeros_like(x, dtype=wide(x.dtype), memory_format=torch.contiguous_format)
         return self._residual

@@ -16,9 +16,10 @@ from pydantic import Field
 from torch import Generator, Tensor
 from torch.nn import functional as F
 
-from shoal.compress._device import at_hand, propagate_nan, sent
+from shoal.compress._device import at_hand, propagate_nan
 from shoal.compress._lossy import CodecOptions, Layout, Lossy, wide
 from shoal.utils.finite import finite
+from shoal.utils.gpu import to_device
 
 _SEED = 0x10_7A_9C
 """Seeds the random start if no generator is given."""
@@ -60,7 +61,7 @@ class LowRank(Lossy):
         largest = matrix.abs().max()
         matrix = matrix / torch.where(largest > 0, largest, 1)  # squares may leave the range otherwise
         start = torch.randn(rows, rank, generator=generator or torch.Generator().manual_seed(_SEED))
-        p = orthonormal(matrix @ orthonormal(matrix.T @ sent(start, x.device).to(matrix)))
+        p = orthonormal(matrix @ orthonormal(matrix.T @ to_device(start, x.device).to(matrix)))
         q, root = matrix.T @ p, largest.sqrt()
         made = [(factor * root).to(x.dtype).reshape(-1) for factor in (p, q)]
         return tuple(made if at_hand(x) else (propagate_nan(x, factor) for factor in made))

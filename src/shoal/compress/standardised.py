@@ -23,10 +23,11 @@ from torch import Generator, Tensor
 from torch.nn import functional as F
 
 from shoal.compress._bits import pack_bits, unpack_bits
-from shoal.compress._device import checked, sent
+from shoal.compress._device import checked
 from shoal.compress._lossy import CodecOptions, Layout, Lossy, received, wide
 from shoal.compress._protocol import Packet
 from shoal.compress.rotated import GROUP, _product, _rotation
+from shoal.utils.gpu import to_device
 
 PLANE_BYTES = GROUP // 8
 """One bit of each value of a group."""
@@ -202,7 +203,7 @@ def _steps(size_codes: Tensor, bits: Tensor, unit: Tensor) -> Tensor:
 
 @lru_cache(maxsize=16)
 def _unit_steps(dtype: torch.dtype, device: torch.device) -> Tensor:
-    return sent(torch.tensor([2 * limit / 2**bits for bits, limit in enumerate(LIMITS)], dtype=dtype), device)
+    return to_device(torch.tensor([2 * limit / 2**bits for bits, limit in enumerate(LIMITS)], dtype=dtype), device)
 
 
 strategy = Standardised

@@ -14,7 +14,7 @@ from shoal.topology._make import make, settle
 from shoal.topology._partition import heads
 from shoal.topology._protocol import Topology, matrix
 from shoal.topology._relay import relays, traffic, tree
-from shoal.topology._spectral import contraction, spectral
+from shoal.topology._spectral import spectral
 from shoal.topology._underlay import Category, Underlay, separate
 
 __all__ = [
@@ -22,7 +22,6 @@ __all__ = [
     "Topology",
     "Underlay",
     "check",
-    "contraction",
     "heads",
     "make",
     "matrix",

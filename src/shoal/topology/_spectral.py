@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 import numpy as np
-from numpy.typing import NDArray
 
 from shoal.topology._protocol import Peer, Topology, matrix
 
@@ -17,19 +16,7 @@ def spectral(topology: Topology, peers: Sequence[Peer], island: Mapping[Peer, in
     that the average is exact after a period, 1 that some disagreement is never removed. The spectral gap per period is
     one minus it. Costs T products of [n, n] matrices.
     """
-    return contraction(matrix(topology, peers, island, t) for t in range(topology.period(peers, island)))
-
-
-def contraction(period: Iterable[NDArray[np.float64]]) -> float:
-    """`spectral` for explicit [n, n] matrices, W(0) first. For one symmetric matrix it is the second largest
-    eigenvalue magnitude.
-
-    Raises:
-        ValueError: there is no matrix.
-    """
-    product: NDArray[np.float64] | None = None
-    for w in period:
-        product = w if product is None else w @ product
-    if product is None:
-        raise ValueError("a period has at least one matrix")
+    product = matrix(topology, peers, island, 0)
+    for t in range(1, topology.period(peers, island)):
+        product = matrix(topology, peers, island, t) @ product
     return float(np.linalg.norm(product - 1.0 / len(product), ord=2))
