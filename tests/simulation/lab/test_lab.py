@@ -243,13 +243,13 @@ import os, sys, time
 from shoal.simulation.lab import namespaces
 from shoal.simulation.lab.lab import find
 
-lab, enter = find("two"), namespaces._setns
+lab, enter = find("two"), os.setns
 def late(descriptor, kind):
     os.kill(lab.pid, 15)
     while lab.alive():
         time.sleep(0.01)
     enter(descriptor, kind)
-namespaces._setns = late
+os.setns = late
 try:
     namespaces.enter(lab.nets["h-0"], user=lab.user)
 except OSError:

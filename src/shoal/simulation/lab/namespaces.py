@@ -21,7 +21,6 @@ from shoal.errors import UserError
 DEVICE = "lab0"
 """The interface of every host."""
 
-CLONE_NEWNS, CLONE_NEWUTS, CLONE_NEWUSER, CLONE_NEWNET = 0x00020000, 0x04000000, 0x10000000, 0x40000000
 _MS_REC, _MS_PRIVATE, _MS_BIND = 0x4000, 0x40000, 0x1000
 _TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
 _TUN = "/dev/net/tun"
@@ -54,11 +53,11 @@ def become_able() -> bool:
     """
     try:
         with suppress(PermissionError), _left_again():
-            _unshare(CLONE_NEWNET)
+            os.unshare(os.CLONE_NEWNET)
             return False
         own_user_namespace()
         with _left_again():
-            _unshare(CLONE_NEWNET)
+            os.unshare(os.CLONE_NEWNET)
             return True
     except OSError as error:
         raise _refused(error) from None
@@ -71,7 +70,7 @@ def own_user_namespace() -> None:
         OSError: the system does not allow it.
     """
     uid, gid = os.getuid(), os.getgid()
-    _unshare(CLONE_NEWUSER)
+    os.unshare(os.CLONE_NEWUSER)
     with suppress(OSError):
         Path("/proc/self/setgroups").write_text("deny", encoding="ascii")
     Path("/proc/self/uid_map").write_text(f"0 {uid} 1", encoding="ascii")
@@ -96,7 +95,7 @@ def make(commands: Sequence[str], sysctls: Sequence[tuple[str, str]]) -> tuple[N
         UserError: the system refuses; gives the reason.
     """
     with _left_again(), ExitStack() as undo:
-        _unshare(CLONE_NEWNET)
+        os.unshare(os.CLONE_NEWNET)
         net = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
         undo.callback(os.close, net)
         tun = _open_tun()
@@ -110,7 +109,7 @@ def make(commands: Sequence[str], sysctls: Sequence[tuple[str, str]]) -> tuple[N
 def change(namespace: Namespace, commands: Sequence[str]) -> None:
     """Run `commands` of ``ip -batch`` in `namespace`."""
     with _left_again():
-        _setns(namespace.net, CLONE_NEWNET)
+        os.setns(namespace.net, os.CLONE_NEWNET)
         ip(commands)
 
 
@@ -137,10 +136,10 @@ def enter(net: str, *, user: str | None = None) -> None:
     Raises:
         OSError: the namespaces are gone, or this process lacks permission.
     """
-    for path, kind in ((user, CLONE_NEWUSER), (net, CLONE_NEWNET)):
+    for path, kind in ((user, os.CLONE_NEWUSER), (net, os.CLONE_NEWNET)):
         if path is not None:
             with open(path, "rb") as namespace:
-                _setns(namespace.fileno(), kind)
+                os.setns(namespace.fileno(), kind)
     if os.stat(net).st_ino != os.stat("/proc/self/ns/net").st_ino:
         raise OSError(errno.ENOENT, "closed while entering")
 
@@ -148,7 +147,7 @@ def enter(net: str, *, user: str | None = None) -> None:
 def call_host(name: str, hosts_file: str) -> None:
     """Set the host name and mount `hosts_file` as /etc/hosts for this process and its children, if permitted."""
     with suppress(OSError):
-        _unshare(CLONE_NEWUTS | CLONE_NEWNS)
+        os.unshare(os.CLONE_NEWUTS | os.CLONE_NEWNS)
         _call("mount", None, b"/", None, ctypes.c_ulong(_MS_REC | _MS_PRIVATE), None)
         _call("mount", hosts_file.encode(), b"/etc/hosts", None, ctypes.c_ulong(_MS_BIND), None)
         _call("sethostname", name.encode(), len(name.encode()))
@@ -182,7 +181,7 @@ def _left_again() -> Iterator[None]:
             yield
         finally:
             with suppress(PermissionError):
-                _setns(home.fileno(), CLONE_NEWNET)
+                os.setns(home.fileno(), os.CLONE_NEWNET)
 
 
 def _open_tun() -> int:
@@ -210,14 +209,6 @@ def _set(path: str, value: str) -> bool:
     except OSError:
         return False
     return True
-
-
-def _unshare(kinds: int) -> None:
-    _call("unshare", kinds)
-
-
-def _setns(descriptor: int, kind: int) -> None:
-    _call("setns", descriptor, kind)
 
 
 def _call(name: str, *arguments: object) -> None:

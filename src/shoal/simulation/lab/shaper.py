@@ -71,9 +71,8 @@ class ShapedLink:
 
 @dataclass(slots=True)
 class Count:
-    """Packets and bytes that a server has sent and dropped."""
+    """The bytes that a server has sent, and the packets that it has dropped."""
 
-    packets: int = 0
     bytes: int = 0
     dropped: int = 0
 
@@ -92,8 +91,8 @@ Pass = Callable[[float, Packet, int, float, Any], None]
 class Server:
     """Sends one packet at a time at `rate` bytes/s, and queues up to `depth_s` seconds of traffic."""
 
-    def __init__(self, name: str, rate: float, depth_s: float, agenda: Agenda, then: Pass) -> None:
-        self.name, self.rate, self.depth_s, self.count = name, rate, depth_s, Count()
+    def __init__(self, rate: float, depth_s: float, agenda: Agenda, then: Pass) -> None:
+        self.rate, self.depth_s, self.count = rate, depth_s, Count()
         self._agenda, self._then = agenda, then
         self._free_s = -math.inf  # when the packet being sent has left
         self._queues = defaultdict[Flow, _Queue](_Queue)  # flows that wait, in the order of their turns
@@ -153,7 +152,6 @@ class Server:
 
     def _send(self, now: float, packet: Packet, size: int, whole_s: float, note: Any) -> None:
         self._free_s = max(now, self._free_s) + size / self.rate
-        self.count.packets += 1
         self.count.bytes += size
         self._then(now, packet, size, max(self._free_s, whole_s), note)
 
@@ -217,9 +215,9 @@ class Shaper:
         self.agenda, self.ways = Agenda(), dict(ways)
         self.lost = 0
         self._deliver, self._random = deliver, Random(seed)
-        self.up = {n: Server(f"up {n}", rate, depth_s, self.agenda, self._left_host) for n, rate in up.items()}
-        self.pipes = {p: Server(p, rate, depth_s, self.agenda, self._left_pipe) for p, rate in pipes.items()}
-        self.down = {n: Server(f"down {n}", rate, depth_s, self.agenda, self._arrived) for n, rate in down.items()}
+        self.up = {n: Server(rate, depth_s, self.agenda, self._left_host) for n, rate in up.items()}
+        self.pipes = {p: Server(rate, depth_s, self.agenda, self._left_pipe) for p, rate in pipes.items()}
+        self.down = {n: Server(rate, depth_s, self.agenda, self._arrived) for n, rate in down.items()}
 
     def rate(self, src: int, dst: int) -> float:
         """The bottleneck bandwidth from host `src` to host `dst`, in bytes/s."""

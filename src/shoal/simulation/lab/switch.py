@@ -98,7 +98,7 @@ class Switch:
             congestion=settings.congestion,
             clocks=folder / CLOCKS,
         )
-        self.began, self.turns, self.late, self.latest_s, self.refused = monotonic(), 0, 0, 0.0, 0
+        self.began, self.turns, self.late, self.latest_s = monotonic(), 0, 0, 0.0
         self._over = False
         self._batch_s = self._batch_interval()
         self._train_bytes = self._train_limits()
@@ -208,7 +208,7 @@ class Switch:
             try:
                 os.write(self.hosts[dst].tun, packet)
             except OSError:
-                self.refused += 1  # the host's own queue is full: lost, as in a real one
+                continue  # the host's own queue is full: lost, as in a real one
 
     def _feel(self, lifeline: int) -> None:
         if not os.read(lifeline, 1 << 12):
