@@ -137,7 +137,7 @@ def test_a_name_of_ones_own_is_known_once_its_module_is_there_and_imports_nothin
 
 @pytest.mark.parametrize("name", registry.names("compress"))
 def test_options_refuse_unknown_keys_and_have_defaults(name: str) -> None:
-    model = registry.load("compress", name).Options
+    model = registry.options_model("compress", name)
     with pytest.raises(ValidationError):
         model.model_validate({"typo": 1})
     assert parse(registry.strategy("compress", name)(model()).name) is not None

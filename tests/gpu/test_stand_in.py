@@ -233,7 +233,7 @@ import pytest, torch
 from concurrent.futures import ThreadPoolExecutor
 from shoal.dropin.wrapper import _device_of
 from shoal.errors import UserError
-from shoal.mixing._merge import _rda_of_each
+from shoal.mixing._merge import rda
 from shoal.utils.gpu import gpu_of
 
 x = torch.ones(3).to("standin")
@@ -247,7 +247,7 @@ def in_turn():
 assert ThreadPoolExecutor().submit(in_turn).result() == 3.0
 pytest.raises(UserError, _device_of, torch.nn.Linear(2, 2).to(x.device)).match("the wrapper")
 stand_in.calls.clear()
-_rda_of_each([[x, 2 * x, 3 * x]] * 10, [1.0, 1.0, 1.0])
+rda([[x, 2 * x, 3 * x]] * 10, [1.0, 1.0, 1.0])
 assert stand_in.calls["read"] == 2, stand_in.calls
 """
     ran = forks.run([sys.executable, "-c", program])

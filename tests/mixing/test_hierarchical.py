@@ -117,7 +117,10 @@ def test_islands_of_one_are_the_mixing_between_them_to_the_bit(name: str, n: int
     options, topology = OTHERS[name]
     settings = {"topology": topology, "steps": 7, "optimizer": sgd if name == "dmsgd" else adamw}
     problem, module = Problem(n, seed=n, equal_start=True), registry.load("mixing", name)
-    alone = train(problem, Setting(mixing=module.strategy, options=module.Options(**options), **settings))
+    alone = train(
+        problem,
+        Setting(mixing=module.strategy, options=registry.options("mixing", {"name": name, **options}), **settings),
+    )
     assert_same_bits(train(problem, hierarchical(**settings, **between(name, **options))).xs, alone.xs)
 
 

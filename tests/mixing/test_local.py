@@ -22,6 +22,7 @@ from shoal.mixing import diloco, dmsgd, fit, gossip, local_sgd, oldsgd, stochast
 from shoal.mixing.all_reduce import AllReduce
 from shoal.simulation.virtual.faults import Delay, Jitter
 from shoal.topology import matrix
+from shoal.utils.registry import NoOptions
 
 pytestmark = pytest.mark.system
 
@@ -41,7 +42,7 @@ def setting(
     name: str, *, topology: Any = None, steps: int = 7, options: dict[str, Any] | None = None, **more: Any
 ) -> Setting:
     module = MODULES[name]
-    chosen = module.Options(**(options or {}))
+    chosen = getattr(module, "Options", NoOptions)(**(options or {}))
     return Setting(mixing=module.strategy, options=chosen, topology=topology, steps=steps, island_size=2, **more)
 
 
