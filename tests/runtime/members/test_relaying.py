@@ -135,13 +135,13 @@ def test_a_relay_keeps_each_runs_expulsions_apart_and_across_a_restart(tmp_path:
     asyncio.run(test())
 
 
-def test_a_run_and_a_line_from_when_all_runs_shared_the_relays_secret_still_work(tmp_path: Path) -> None:
+def test_a_run_with_the_relays_own_secret_is_served_but_registers_no_other(tmp_path: Path) -> None:
     async def test() -> None:
         async with relay(tmp_path) as line, member("old", OWN, line.contacts[0]):
             async with GuestConnection(old := invite(OWN, line), "friend") as guest:
                 assert await guest.catalogue() == Artifact.of(b"old")
-            async with member("new", await registered(old), line.contacts[0]) as new:
-                assert not new._door.heard_of
+            with pytest.raises(UserError, match="this relay has not printed that line"):
+                await registered(old)
 
     asyncio.run(test())
 
