@@ -23,7 +23,7 @@ from shoal.runtime.elastic.best_model import BestModel, step_to_share
 from shoal.runtime.elastic.decision import Decision, Role
 from shoal.runtime.elastic.layout import ElasticLayout, Idle, MemberContext
 from shoal.runtime.elastic.notices import LeaderNotice
-from shoal.runtime.elastic.participant import Participant, TrainerParticipant
+from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.assignment import Assignment, recovery_of, settled
 from shoal.runtime.elastic.replicas.doubts import vetted
 from shoal.runtime.elastic.replicas.fault_watch import FaultWatch
@@ -116,7 +116,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         return self._run_options.executor(world, self._job, plan)
 
     def _participant(self, last: Parts | None) -> Participant:
-        return TrainerParticipant(last or self._first_parts, self._member.plan, self._executor)
+        return Participant(last or self._first_parts, self._member.plan, self._executor)
 
     def _resume(self, parts: Parts, meta: Mapping[str, Any]) -> None:
         """Restore the result of `_shard_meta`."""
