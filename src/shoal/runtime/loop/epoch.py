@@ -35,22 +35,22 @@ class RunOptions:
     """
 
     executor: Callable[[World, Job, Plan], Executor]
-    folder: RunFolder | None
-    resume: bool
-    tell: Callable[[Report], None]
-    show_activity: Callable[[Activity], None]
-    should_stop: Callable[[], bool]
-    last_step: int | None
-    saves: Collection[int] | None
-    cluster: Cluster | None
     weights: Weights
-    check_plan: Callable[[Plan], None]
-    logs: SharedLogs | None
-    ledger: Ledger | None
-    mailbox: Mailbox | None
-    serve: bool
-    local_workers: Collection[Peer] | None
-    byte_s: float
+    folder: RunFolder | None = None
+    resume: bool = False
+    tell: Callable[[Report], None] = lambda report: None
+    show_activity: Callable[[Activity], None] = lambda activity: None
+    should_stop: Callable[[], bool] = lambda: False
+    last_step: int | None = None
+    saves: Collection[int] | None = None
+    cluster: Cluster | None = None
+    check_plan: Callable[[Plan], None] = lambda plan: None
+    logs: SharedLogs | None = None
+    ledger: Ledger | None = None
+    mailbox: Mailbox | None = None
+    serve: bool = False
+    local_workers: Collection[Peer] | None = None
+    byte_s: float = 0.0
     shards: ShardCache | None = None
     drops_steps: bool = False
     is_host: bool = False

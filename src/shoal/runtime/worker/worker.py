@@ -6,8 +6,7 @@ them only as `Membership`, `Executor`, `LoopHook` and `StepHook`.
 
 from __future__ import annotations
 
-import gc
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any
@@ -15,7 +14,7 @@ from typing import Any
 from shoal.cluster import Cluster
 from shoal.core.link_codecs import lossy_activation_codecs
 from shoal.core.plan import Plan, ReferencePass
-from shoal.core.privacy.noise import Budget, Ledger
+from shoal.core.privacy.noise import Budget
 from shoal.core.world import Peer, World
 from shoal.job import Job
 from shoal.mixing import traits_of
@@ -50,17 +49,13 @@ from shoal.runtime.hooks.omnilearn import AdaptiveShares
 from shoal.runtime.hooks.task_batches import TaskBatches
 from shoal.runtime.hooks.transfer_order import with_transfer_order
 from shoal.runtime.hooks.windows import WindowedExecutor
-from shoal.runtime.loop.chat import Mailbox
 from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
-from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.history import History
 from shoal.runtime.loop.lifecycle import Phase
-from shoal.runtime.loop.log_exchange import SharedLogs
 from shoal.runtime.loop.membership import Fixed, Membership
-from shoal.runtime.loop.reporting import Activity, Outcome, Report
+from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.run import Run
-from shoal.runtime.loop.shard_cache import ShardCache
 from shoal.runtime.loop.weights import LocalWeights, Weights
 from shoal.runtime.rollouts.groups import Rollouts
 from shoal.runtime.rollouts.scoring import Scoring
@@ -79,33 +74,11 @@ async def work(
     job: Job,
     plan: Plan,
     *,
-    folder: RunFolder | None = None,
-    resume: bool = False,
-    tell: Callable[[Report], None] = lambda report: None,
-    show_activity: Callable[[Activity], None] = lambda activity: None,
-    should_stop: Callable[[], bool] = lambda: False,
-    last_step: int | None = None,
-    saves: Collection[int] | None = None,
-    cluster: Cluster | None = None,
     weights: Weights | None = None,
-    shards: ShardCache | None = None,
-    check_plan: Callable[[Plan], None] = lambda plan: None,
-    logs: SharedLogs | None = None,
-    ledger: Ledger | None = None,
-    mailbox: Mailbox | None = None,
-    serve: bool = False,
-    local_workers: Collection[Peer] | None = None,
-    byte_s: float = 0.0,
-    drops_steps: bool = False,
-    is_host: bool = False,
-    keep_s: float = 0.0,
-    ends_run: Callable[[], bool] = lambda: False,
-    is_expelled: Callable[[Peer], bool] = lambda peer: False,
-    on_work: Callable[[Mapping[Peer, float]], None] = lambda work: None,
-    on_rest: Callable[[], object] = gc.collect,
     channel: Channel | None = None,
+    **options: Any,
 ) -> Outcome:
-    """Train as one peer of a run.
+    """Train as one peer of a run. `options` are fields of `RunOptions`.
 
     `should_stop` is polled between steps. When it is true at any peer, all peers stop after the same step, save once
     and return. They do the same after `last_step`. They also save on a timer, or after the steps in `saves`. Without a
@@ -132,43 +105,19 @@ async def work(
 
     Timing mode simulates only the training steps, without evaluation, checkpoints or loss reports.
     """
+    given = RunOptions(executor=select_executor, weights=weights or LocalWeights(), **options)
     history = History(world, job)
 
     def is_stopped() -> bool:
         has_finished = history.lifecycle.phase in (Phase.SERVING, Phase.STAYING)
-        return should_stop() or history.error is not None or (has_finished and ends_run())
+        return given.should_stop() or history.error is not None or (has_finished and given.ends_run())
 
-    run_options = RunOptions(
-        executor=select_executor,
-        folder=folder,
-        resume=resume,
-        tell=tell,
-        show_activity=show_activity,
-        should_stop=is_stopped,
-        last_step=last_step,
-        saves=saves,
-        cluster=cluster,
-        weights=weights or LocalWeights(),
-        shards=shards,
-        check_plan=check_plan,
-        logs=logs,
-        ledger=ledger or (folder and LedgerFiles(folder.ledger(world.me))),
-        mailbox=mailbox,
-        serve=serve,
-        local_workers=local_workers,
-        byte_s=byte_s,
-        drops_steps=drops_steps,
-        is_host=is_host,
-        keep_s=keep_s,
-        ends_run=ends_run,
-        is_expelled=is_expelled,
-        on_work=on_work,
-        on_rest=on_rest,
-    )
+    ledger = given.ledger or (given.folder and LedgerFiles(given.folder.ledger(world.me)))
+    run_options = replace(given, should_stop=is_stopped, ledger=ledger)
     script = None
     if is_shared(job):
         channel = channel or ProcessChannel(int(job.model.args["size"]))
-        script = Script(world, job, channel, should_stop=should_stop, ends_run=ends_run)
+        script = Script(world, job, channel, should_stop=given.should_stop, ends_run=given.ends_run)
     take_part = partial(_take_part, world, job, plan.for_worker(world.me), script)
     outcome = await take_part(run_options, history)
     return await ResultKeeper(world, job, run_options, take_part, history).keep(outcome)
