@@ -7,10 +7,9 @@ at any point starts this over.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import replace
-from pathlib import Path
 
 from shoal.core.world import Members, Peer
 from shoal.errors import LACKS_MEMBERS, PeerError, PeerLost, UserError
@@ -33,7 +32,7 @@ from shoal.runtime.elastic.reports import (
 )
 from shoal.runtime.elastic.views import without_bypassed
 from shoal.runtime.hooks.federation import has_sites, members_needed
-from shoal.runtime.loop.checkpointing import Saver
+from shoal.runtime.loop.checkpointing import OnSaved, Saver
 from shoal.runtime.loop.epoch import Epoch
 from shoal.runtime.loop.lifecycle import Phase
 from shoal.runtime.loop.membership import Membership
@@ -405,10 +404,8 @@ class Controller[HeldT, OrderT](Membership):
         if report.kind in self._layout.forwarded:
             self._member.notices.forward(report, self._member.job.run.steps)
 
-    def saver(
-        self, epoch: Epoch, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]
-    ) -> Saver | None:
-        return self._layout.saver(epoch, on_saved, on_failed)
+    def saver(self, epoch: Epoch, on_saved: OnSaved) -> Saver | None:
+        return self._layout.saver(epoch, on_saved)
 
     def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping:
         return self._layout.stopping(epoch, before)

@@ -6,10 +6,8 @@ There are two. `replicas` continue in place after a failure, and `stages` roll b
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from shoal.core.plan import Plan
@@ -23,7 +21,7 @@ from shoal.runtime.elastic.monitor import Monitor
 from shoal.runtime.elastic.notices import LeaderNotice, Notices
 from shoal.runtime.elastic.reports import MemberReport, Reports
 from shoal.runtime.elastic.shards.supply import Supply
-from shoal.runtime.loop.checkpointing import Saver
+from shoal.runtime.loop.checkpointing import OnSaved, Saver
 from shoal.runtime.loop.epoch import Epoch, RunOptions
 from shoal.runtime.loop.history import History
 from shoal.runtime.loop.reporting import Kind, Outcome, Report
@@ -180,9 +178,7 @@ class ElasticLayout[HeldT, OrderT](ABC):
         pass
 
     @abstractmethod
-    def saver(
-        self, epoch: Epoch, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]
-    ) -> Saver | None: ...
+    def saver(self, epoch: Epoch, on_saved: OnSaved) -> Saver | None: ...
 
     @abstractmethod
     def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping: ...

@@ -30,6 +30,8 @@ from shoal.runtime.loop.resume_checks import manifest_meta, refuse_other_base, r
 from shoal.runtime.step.setup import Parts
 
 WHOLE = "checkpoint-whole"
+OnSaved = Callable[[int, Path | str], None]
+"""Called with a checkpoint's step, and its folder or the reason why it has failed."""
 
 
 class Saver:
@@ -38,23 +40,14 @@ class Saver:
     Args:
         parts: must have a model. What its trainer has learned is saved too, for a resume with the same workers.
         folder: the run's checkpoint folder, shared by all peers or on each peer's own disk.
-        on_whole: called at every peer with the step and folder of each committed checkpoint.
-        on_problem: called at every peer with the step and the reason when a checkpoint fails. `problem` keeps the
-            reason until the next success. An older checkpoint is deleted to free space.
+        on_saved: called at every peer for each checkpoint. After a failure, `problem` keeps the reason until the next
+            success, and an older checkpoint is deleted to free space.
     """
 
     all_or_nothing = True
     """Whether a checkpoint fails at all of `peers` if it fails at one."""
 
-    def __init__(
-        self,
-        world: World,
-        job: Job,
-        parts: Parts,
-        folder: Path,
-        on_whole: Callable[[int, Path], None],
-        on_problem: Callable[[int, str], None],
-    ) -> None:
+    def __init__(self, world: World, job: Job, parts: Parts, folder: Path, on_saved: OnSaved) -> None:
         assert parts.loaded is not None
         self._world = world
         self._job = job
@@ -64,9 +57,8 @@ class Saver:
         """The peers that commit a checkpoint together."""
         self._mixing = parts.mixing
         self._folder = folder
-        self._on_whole = on_whole
+        self._on_saved = on_saved
         self._trainer = parts.trainer
-        self._on_problem = on_problem
         self.problem = ""
         self._corpus = parts.corpus
         self._frozen = parts.loaded.frozen
@@ -251,10 +243,7 @@ class Saver:
         result = await self._commit_all(step, own_report, counted)
         self._confirmed = step
         self.problem = "" if isinstance(result, Path) else result
-        if isinstance(result, Path):
-            self._on_whole(step, result)
-        else:
-            self._on_problem(step, result)
+        self._on_saved(step, result)
 
     async def _commit_all(self, step: int, own_report: dict[str, Any], counted: bool) -> Path | str:
         """Returns the checkpoint's folder, or why there is none."""

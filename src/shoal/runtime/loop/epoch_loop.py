@@ -101,7 +101,7 @@ class Training:
             global_model=next((hook.global_model for hook in self._hooks if hook.global_model is not None), None),
         )
         self._reporter = StepReporter(epoch, run_options, history, self.meter, self.tell)
-        self.saver = membership.saver(epoch, self._on_saved, self._on_save_failed)
+        self.saver = membership.saver(epoch, self._on_saved)
         self.stopping = membership.stopping(epoch, previous_stopping)
         self._dropping = self._new_dropping()
 
@@ -294,7 +294,7 @@ class Training:
         self.parts = parts
         self._evaluator.parts = parts
         self._dropping = self._new_dropping()
-        self.saver = self._membership.saver(replace(self.epoch, parts=parts), self._on_saved, self._on_save_failed)
+        self.saver = self._membership.saver(replace(self.epoch, parts=parts), self._on_saved)
 
     async def mean_before(self, t: int) -> nn.Module:
         """The local part of the mean model before step `t`; that of the evaluation, if there has just been one."""
@@ -376,12 +376,10 @@ class Training:
                 await self.saver.save(done, counted=counted, best=self.history.best, model=model)
         self.stopping.saved()
 
-    def _on_saved(self, step: int, path: Path) -> None:
-        self.history.record_checkpoint(step, path, self.tell)
-
-    def _on_save_failed(self, step: int, reason: str) -> None:
-        self.world.event("unsaved", step=step, why=reason)
-        self.history.record_checkpoint(step, reason, self.tell)
+    def _on_saved(self, step: int, result: Path | str) -> None:
+        if isinstance(result, str):
+            self.world.event("unsaved", step=step, why=result)
+        self.history.record_checkpoint(step, result, self.tell)
 
     def _sampler(self) -> Sampler | None:
         """None if the run generates no text."""

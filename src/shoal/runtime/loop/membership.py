@@ -10,14 +10,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from pathlib import Path
 
 from shoal.core.plan import Plan
 from shoal.core.world import Members, Peer, Work, World
 from shoal.data.shards.corpus import BlockWindows
 from shoal.errors import PeerError, UserError
 from shoal.job import Job
-from shoal.runtime.loop.checkpointing import Saver
+from shoal.runtime.loop.checkpointing import OnSaved, Saver
 from shoal.runtime.loop.epoch import Epoch, RunOptions
 from shoal.runtime.loop.history import History
 from shoal.runtime.loop.lifecycle import Phase
@@ -79,9 +78,7 @@ class Membership(ABC):
         raise error
 
     @abstractmethod
-    def saver(
-        self, epoch: Epoch, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]
-    ) -> Saver | None:
+    def saver(self, epoch: Epoch, on_saved: OnSaved) -> Saver | None:
         """The checkpoint writer of `epoch`; None without a folder, and in timing mode."""
 
     @abstractmethod
@@ -187,7 +184,7 @@ class Fixed(Membership):
         fields: EpochFields = {}
         if parts.loaded is not None:
             is_resumed = self._run_options.resume
-            reader = self.saver(new_epoch(parts=parts), lambda *_: None, lambda *_: None) if is_resumed else None
+            reader = self.saver(new_epoch(parts=parts), lambda *_: None) if is_resumed else None
             step = await agree(world, hello(plan, parts, reader.offers() if reader else []))
             if step is not None and reader is not None:
                 await world.run(partial(reader.load, step), LOAD)
@@ -197,13 +194,11 @@ class Fixed(Membership):
                 fields = {"notes": notes} if (notes := reader.notes(step)) else {}
         return new_epoch(parts=parts, baseline=True, fields=fields)
 
-    def saver(
-        self, epoch: Epoch, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]
-    ) -> Saver | None:
+    def saver(self, epoch: Epoch, on_saved: OnSaved) -> Saver | None:
         folder = self._run_options.folder
         if folder is None or epoch.parts.loaded is None:
             return None
-        return Saver(epoch.world, self._job, epoch.parts, folder.checkpoints, on_saved, on_failed)
+        return Saver(epoch.world, self._job, epoch.parts, folder.checkpoints, on_saved)
 
     def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping:
         return agreed_stopping(self._job, self._run_options, epoch, before, self._run_options.should_stop)

@@ -9,7 +9,6 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from shoal.core.plan import Plan
@@ -40,7 +39,7 @@ from shoal.runtime.elastic.timing import LONG_PASS_S
 from shoal.runtime.elastic.views import among, without_bypassed
 from shoal.runtime.hooks.omnilearn import by_speed
 from shoal.runtime.loop import attendance
-from shoal.runtime.loop.checkpointing import ReplicaSaver, Saver
+from shoal.runtime.loop.checkpointing import OnSaved, ReplicaSaver, Saver
 from shoal.runtime.loop.epoch import Epoch
 from shoal.runtime.loop.lifecycle import FinalModelShared, Signal
 from shoal.runtime.loop.membership import LOAD, agreed_stopping, preloaded
@@ -97,7 +96,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         plan = self._member.plan
         executor = self._executor(world, remaining(plan, world.members))
         self._first_parts = parts = executor.assemble(clients=plan.peers, preloaded=await preloaded(executor))
-        reader = self._saver(world, parts, lambda *_: None, lambda *_: None) if self._run_options.resume else None
+        reader = self._saver(world, parts, lambda *_: None) if self._run_options.resume else None
         if reader is not None and (restored := await world.run(partial(reader.load_alone, KEY), LOAD)):
             step, meta = restored
             self._history.resume(step, reader.best_at(step))
@@ -395,20 +394,16 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         self._faults.before_step()
         await self._recovery.before_step(self._history.done)
 
-    def saver(
-        self, epoch: Epoch, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]
-    ) -> Saver | None:
-        return self._saver(epoch.world, epoch.parts, on_saved, on_failed)
+    def saver(self, epoch: Epoch, on_saved: OnSaved) -> Saver | None:
+        return self._saver(epoch.world, epoch.parts, on_saved)
 
-    def _saver(
-        self, world: World, parts: Parts, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]
-    ) -> Saver | None:
+    def _saver(self, world: World, parts: Parts, on_saved: OnSaved) -> Saver | None:
         folder = self._run_options.folder
         local = self._run_options.local_workers
         if folder is None or not world.numeric:
             return None
         kind = ReplicaSaver if self._participant(parts).holds_whole_model else Saver
-        saver = kind(world, self._job, parts, folder.checkpoints, on_saved, on_failed)
+        saver = kind(world, self._job, parts, folder.checkpoints, on_saved)
         saver.extra_meta = partial(self._shard_meta, parts)
         saver.settles = not parts.mixing.traits.alone
         if local is not None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from pathlib import Path
 
 from shoal.runtime.elastic.layout import MemberContext
+from shoal.runtime.loop.checkpointing import OnSaved
 from shoal.runtime.loop.stopping import Stopping
 
 REPLICATE_S = 30.0
@@ -31,7 +32,7 @@ class CheckpointTimer:
         self._saving_since = began
         self._member.notices.tell(save=step)
 
-    def saved[T](self, tell: Callable[[int, T], None], step: int, result: T) -> None:
+    def saved(self, tell: OnSaved, step: int, result: Path | str) -> None:
         """Schedule the next checkpoint after that of `step` has ended, and pass its `result` on to `tell`."""
         self._due = math.inf
         self._schedule(self._member.world.now() - self._saving_since)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import gc
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -56,7 +56,7 @@ from shoal.runtime.elastic.stages.stage_weights import StageWeights
 from shoal.runtime.elastic.views import among, without_bypassed
 from shoal.runtime.flows.flow_trainer import continue_step, unfinished_paths
 from shoal.runtime.flows.stage_replicas import FlowPaths
-from shoal.runtime.loop.checkpointing import Saver
+from shoal.runtime.loop.checkpointing import OnSaved, Saver
 from shoal.runtime.loop.epoch import Epoch
 from shoal.runtime.loop.log_exchange import receive_logs
 from shoal.runtime.loop.membership import LOAD
@@ -129,18 +129,11 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
 
     # ---------------------------------------------------------------------------------------------- while training
 
-    def saver(
-        self, epoch: Epoch, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]
-    ) -> Saver | None:
+    def saver(self, epoch: Epoch, on_saved: OnSaved) -> Saver | None:
         if self._replicator is None:
             return None
         return replication.ReplicatingSaver(
-            epoch.world,
-            epoch.parts,
-            self._replicator,
-            partial(self._timer.saved, on_saved),
-            partial(self._timer.saved, on_failed),
-            self._timer.saving,
+            epoch.world, epoch.parts, self._replicator, partial(self._timer.saved, on_saved), self._timer.saving
         )
 
     def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping:

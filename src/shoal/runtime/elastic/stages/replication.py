@@ -39,7 +39,7 @@ from shoal.runtime.elastic.transfers import fetch, serve
 from shoal.runtime.elastic.views import among
 from shoal.runtime.loop import attendance
 from shoal.runtime.loop.attendance import Attendance
-from shoal.runtime.loop.checkpointing import Saver, cannot_write
+from shoal.runtime.loop.checkpointing import OnSaved, Saver, cannot_write
 from shoal.runtime.loop.early_stopping import is_last_step
 from shoal.runtime.step.setup import Parts
 from shoal.runtime.step.state_transfer import TransferProgress
@@ -381,12 +381,11 @@ class ReplicatingSaver(Saver):
         world: World,
         parts: Parts,
         replicator: Replicator,
-        on_whole: Callable[[int, Path], None],
-        on_problem: Callable[[int, str], None],
+        on_saved: OnSaved,
         on_begin: Callable[[int, float], None],
     ) -> None:
         folder = replicator.store.root / replicator.version.name
-        super().__init__(world, replicator.job, parts, folder, on_whole, on_problem)
+        super().__init__(world, replicator.job, parts, folder, on_saved)
         self._replicator = replicator
         self._on_begin = on_begin
         self.settles = False  # or `save` would wait for the copies of the previous checkpoint
