@@ -94,16 +94,9 @@ class ExpertStep:
     """
 
     def __init__(
-        self,
-        pipeline: Pipeline,
-        t: int,
-        micros: Sequence[Sequence[int]],
-        ready: Ready,
-        *,
-        begin: Callable[[int], ExpertPass],
+        self, pipeline: Pipeline, micros: Sequence[Sequence[int]], ready: Ready, *, begin: Callable[[int], ExpertPass]
     ) -> None:
         self.pipeline = pipeline
-        self.t = t
         self.ready = ready
         self.world = pipeline.world
         self._micros = micros
@@ -299,7 +292,7 @@ class ExpertTrainer(Trainer):
         def begin(m: int) -> ExpertPass:
             return ExpertPass(self.pipeline, self.plan, self._asking, t, m, micros[m], model=model, room=room)
 
-        return ExpertStep(self.pipeline, t, micros, ready, begin=begin)
+        return ExpertStep(self.pipeline, micros, ready, begin=begin)
 
     async def held_out(
         self, t: int, mean: nn.Module, *, own: bool, part: range | None = None, on_batch: OnBatch | None = None

@@ -51,8 +51,6 @@ class ModuleStage(Stage):
         self._own = loaded.model
         self._loss = loaded.loss
         self._compiled = loaded.compiled
-        self.loss = "loss"
-        self.weight = "weight"
         self.reads_batch = True
         if self.last:
             self.losses = (self.loss,)

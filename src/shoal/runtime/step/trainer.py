@@ -115,8 +115,6 @@ class Trainer:
         self._rate = rate
         self._lr_factors: dict[Block, float] = {}
         self._updates: dict[Any, Task[None]] = {}
-        self._computed_samples = 0.0
-        self._computing_s = 0.0
         self.hooks: Sequence[StepHook] = ()
         self.hosted = HostedState()
         self.shares = plan.shares
@@ -184,7 +182,7 @@ class Trainer:
                 await self._gate.attend(turn)
             await self._await_updates(updates)
             await self.mixing.end(turn)
-        self._record_time(t, count, clock[-1] - clock[0])
+        self._log_slow_loading(t, clock[-1] - clock[0])
         for hook in self.hooks:
             await hook.after_step(t, clock)
         if self.shares != self.drawn.shares[-1][1]:
@@ -301,19 +299,12 @@ class Trainer:
         for update in updates.values():
             await update
 
-    def _record_time(self, t: int, samples: float, seconds: float) -> None:
+    def _log_slow_loading(self, t: int, seconds: float) -> None:
         if self.pipeline.fetching_s > SLOW_LOADING_SHARE * seconds:
             self.world.event("data", step=t, seconds=self.pipeline.fetching_s)
         self.pipeline.fetching_s = 0.0
-        self._computed_samples += samples
-        self._computing_s += seconds
 
     # -------------------------------------------------------------------------------------------------- between steps
-
-    @property
-    def speed(self) -> float:
-        """Samples computed per second; 0.0 before the first step."""
-        return self._computed_samples / self._computing_s if self._computing_s else 0.0
 
     async def skip(self, t: int) -> None:
         """Skip step `t`, which the others run before this worker is ready."""
@@ -330,7 +321,6 @@ class Trainer:
         if self.world.numeric:
             for stage in self.pipeline.stages.values():
                 stage.watch.begin()
-        self._computed_samples = self.pipeline.amount(micros[-1])
         micros, batching_s = await self._batches_from_hooks(0, micros)
         step = Step(self.pipeline, 0, micros, lambda key: None, drops=self._drops, on_sent=self._on_sent)
         await step.run()
@@ -338,11 +328,10 @@ class Trainer:
             block.drop()
         for buffer, before in buffers:
             fill(buffer, before)
-        self._computing_s = step.clock[-1] - step.clock[-2]
         if self.pipeline.generates:  # rollouts
             self.pipeline.trained.take()
-            self._computing_s = batching_s + step.clock[-1] - step.clock[0]
-        return self._computing_s
+            return batching_s + step.clock[-1] - step.clock[0]
+        return step.clock[-1] - step.clock[-2]
 
     async def held_out(
         self, t: int, mean: nn.Module, *, own: bool, part: range | None = None, on_batch: OnBatch | None = None
