@@ -53,23 +53,14 @@ def test_a_slow_workers_samples_go_to_the_others() -> None:
 
 
 @given(st.data())
-def test_shares_are_whole_within_bounds_and_keep_their_sum(data: st.DataObject) -> None:
+def test_shares_are_whole_and_positive_and_keep_their_sum(data: st.DataObject) -> None:
     n = data.draw(st.integers(1, 8))
-    least = data.draw(st.integers(0, 5))
-    most = data.draw(st.integers(least + 1, 60))
-    shares = data.draw(
-        st.lists(st.integers(least, most), min_size=n, max_size=n).filter(lambda result: sum(result) > 0)
-    )
-    controller = BatchController(shares, minimum=least, maximum=most, dead_band=data.draw(st.sampled_from([0.0, 0.2])))
+    shares = data.draw(st.lists(st.integers(1, 60), min_size=n, max_size=n))
+    controller = BatchController(shares, dead_band=data.draw(st.sampled_from([0.0, 0.2])))
     for _ in range(3):
         times = data.draw(st.lists(st.floats(1e-6, 1e6), min_size=n, max_size=n))
         new = controller.update(times)
-        assert sum(new) == sum(shares) and all(least <= b <= most for b in new), (shares, times, new)
-
-
-def test_bounds_that_cannot_be_kept_are_refused() -> None:
-    with pytest.raises(ValueError, match="cannot sum to 10"):
-        BatchController([5, 5], minimum=1, maximum=4)
+        assert sum(new) == sum(shares) and min(new) >= 1, (shares, times, new)
 
 
 def seconds_of(job: Job, **disturbance: object) -> tuple[float, list[list[int]]]:

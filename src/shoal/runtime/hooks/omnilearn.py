@@ -2,7 +2,7 @@
 
 Periodically each worker reports its compute time. With times t and shares b, a proportional controller targets
 ``b_i t̄ / t_i``, which equalises the times if they are proportional to the shares. Changes within a dead band are
-ignored. The shares are then rescaled to bounded integers that sum to the global batch. (The paper shifts all shares by
+ignored. The shares are then rescaled to positive integers that sum to the global batch. (The paper shifts all shares by
 one constant instead, which makes equal times unequal again.) Gradients are weighted by samples, so the mean gradient is
 still that of the whole batch.
 
@@ -31,23 +31,13 @@ class BatchController:
     """Adjusts each worker's share of the batch from measured compute times.
 
     Args:
-        shares: samples of each worker; their sum is kept.
-        minimum, maximum: bounds of a share.
+        shares: samples of each worker, at least one; their sum is kept.
         dead_band: changes below this fraction of the target are ignored.
-
-    Raises:
-        ValueError: no whole numbers within the bounds have that sum.
     """
 
-    def __init__(
-        self, shares: Sequence[int], *, minimum: int = 1, maximum: int | None = None, dead_band: float = DEAD_BAND
-    ) -> None:
+    def __init__(self, shares: Sequence[int], *, dead_band: float = DEAD_BAND) -> None:
         self.shares = list(shares)
-        self._least = minimum
-        self._most = sum(shares) if maximum is None else maximum
         self._band = dead_band
-        if not len(shares) * self._least <= sum(shares) <= len(shares) * self._most:
-            raise ValueError(f"{len(shares)} shares of {self._least} to {self._most} cannot sum to {sum(shares)}")
 
     def update(self, times: Sequence[float]) -> list[int]:
         """The new shares, from the seconds that each worker took for its old one."""
@@ -60,28 +50,22 @@ class BatchController:
         return self.shares
 
     def _bounded(self, wanted: Sequence[float]) -> list[float]:
-        """Scale `wanted` to the total of the shares, clamp it to the bounds, and redistribute the excess."""
-        total = float(sum(self.shares))
-        fixed = dict[int, float]()
+        """Scale `wanted` to the total of the shares. A share below one is raised to one, at the others' expense."""
+        raised = set[int]()
         while True:
-            free = [k for k in range(len(wanted)) if k not in fixed]
-            rest = total - sum(fixed.values())
-            scale = rest / sum(wanted[k] for k in free) if free else 0.0
-            tried = {k: wanted[k] * scale for k in free}
-            over = sum(max(0.0, x - self._most) for x in tried.values())
-            under = sum(max(0.0, self._least - x) for x in tried.values())
-            # Fix the side with the larger violation; the other is reconsidered in the next round.
-            beyond = [k for k in free if (tried[k] > self._most if over >= under else tried[k] < self._least)]
-            if not beyond or not (over or under):
-                return [fixed.get(k, tried.get(k, 0.0)) for k in range(len(wanted))]
-            fixed |= dict.fromkeys(beyond, float(self._most if over >= under else self._least))
+            free = [k for k in range(len(wanted)) if k not in raised]
+            scale = (sum(self.shares) - len(raised)) / sum(wanted[k] for k in free) if free else 0.0
+            too_small = {k for k in free if wanted[k] * scale < 1}
+            if not too_small:
+                return [1.0 if k in raised else share * scale for k, share in enumerate(wanted)]
+            raised |= too_small
 
     def _whole(self, shares: Sequence[float]) -> list[int]:
         """Rounded by largest remainders."""
         down = [int(x) for x in shares]
         left = sum(self.shares) - sum(down)
         order = sorted(range(len(shares)), key=lambda k: (down[k] - shares[k], k))
-        for k in [k for k in order if down[k] < self._most][:left]:
+        for k in order[:left]:
             down[k] += 1
         return down
 
