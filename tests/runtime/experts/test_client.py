@@ -10,8 +10,8 @@ import torch
 
 from runtime.worlds.clusters import flat
 from shoal.core.world import Peer, Tag, World, dense
-from shoal.runtime.experts import Ask, Asking, Host
-from shoal.runtime.experts.host import ANSWER, ASK
+from shoal.runtime.experts.client import Asking
+from shoal.runtime.experts.host import ANSWER, ASK, Ask, Host
 from shoal.simulation.virtual.faults import Freeze
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some

@@ -14,8 +14,7 @@ from shoal.core.state import make_blocks
 from shoal.core.state.layout import plan_blocks
 from shoal.core.world import Owners, Tag, World, dense
 from shoal.errors import BadMessage
-from shoal.runtime.experts import Ask, Expert, Host
-from shoal.runtime.experts.host import ASK
+from shoal.runtime.experts.host import ASK, Ask, Expert, Host
 from shoal.simulation.virtual.simulation import Simulation
 
 RATE = 0.1

@@ -12,8 +12,9 @@ from random import Random
 
 import networkx as nx
 
-from shoal.runtime.flows import Around, Flow, Place, Router, put_together
-from shoal.runtime.flows.messages import read, written
+from shoal.runtime.flows.messages import Place, read, written
+from shoal.runtime.flows.network import Flow, put_together
+from shoal.runtime.flows.router import Around, Router
 
 UNITS = 10**9
 """The oracle's costs are whole numbers."""

@@ -8,7 +8,8 @@ from itertools import pairwise
 import pytest
 
 from runtime.flows.storms import Storm, central
-from shoal.runtime.flows import Flow, router
+from shoal.runtime.flows import router
+from shoal.runtime.flows.network import Flow
 from soak import some
 
 

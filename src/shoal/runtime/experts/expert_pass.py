@@ -16,7 +16,9 @@ from torch import Tensor, nn
 from shoal.core.plan import Plan
 from shoal.core.priority_scheduler import SlotPool
 from shoal.core.world import Payload, Peer, Work, dense, only_bytes
-from shoal.runtime.experts import BACKWARD_FLOPS, FORWARD_FLOPS, Ask, Asking, Passage, Question
+from shoal.runtime.experts.client import Asking
+from shoal.runtime.experts.host import BACKWARD_FLOPS, FORWARD_FLOPS, Ask
+from shoal.runtime.experts.passage import Passage, Question
 from shoal.runtime.step.pipeline import Pipeline
 
 

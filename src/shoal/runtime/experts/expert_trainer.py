@@ -18,8 +18,9 @@ from shoal.core.state.packing import Packed, Spool
 from shoal.core.state.transfer import State
 from shoal.core.world import Payload, Peer, Tag, Task, Work, World
 from shoal.errors import Late, PeerLost
-from shoal.runtime.experts import Asking, Host
+from shoal.runtime.experts.client import Asking
 from shoal.runtime.experts.expert_pass import ExpertPass
+from shoal.runtime.experts.host import Host
 from shoal.runtime.experts.local_experts import Backup, ExpertMove, LocalExperts, elsewhere, free_parameters
 from shoal.runtime.experts.placement import Name
 from shoal.runtime.step.compute import precision

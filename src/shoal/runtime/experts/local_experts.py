@@ -17,7 +17,7 @@ from shoal.core.state import Block, transfer
 from shoal.core.state.matrices import divide
 from shoal.core.state.packing import Packed, pack, unpack
 from shoal.core.world import Owners
-from shoal.runtime.experts import Expert
+from shoal.runtime.experts.host import Expert
 from shoal.runtime.experts.placement import Name
 from shoal.runtime.step.state_transfer import Move
 from shoal.utils import placeholders

@@ -26,8 +26,10 @@ from shoal.core.priority_scheduler import PriorityScheduler, SlotPool
 from shoal.core.state import Block
 from shoal.core.world import Message, Payload, Peer, Tag, Task, Work
 from shoal.errors import Late, PeerLost
-from shoal.runtime.flows import Flow, control_messages, flows_of
+from shoal.runtime.flows import control_messages
+from shoal.runtime.flows.finding import flows_of
 from shoal.runtime.flows.flow_log import GRADIENT, VALUE, ResultKey, StepLog, last_holder_lost
+from shoal.runtime.flows.network import Flow
 from shoal.runtime.flows.stage_replicas import Job, crossing
 from shoal.runtime.step.pipeline import Pipeline, Sending
 from shoal.runtime.step.stage import Stage

@@ -8,9 +8,10 @@ from typing import Any
 from shoal.core.plan import Plan
 from shoal.core.world import Task, Work, World
 from shoal.data import samples_of
-from shoal.runtime.flows import Finder, Flow
+from shoal.runtime.flows.finding import Finder
 from shoal.runtime.flows.flow_log import StepLog
 from shoal.runtime.flows.flow_step import FlowStep
+from shoal.runtime.flows.network import Flow
 from shoal.runtime.flows.stage_replicas import FlowPaths, crossing, plain, pools
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.meter import Tally
