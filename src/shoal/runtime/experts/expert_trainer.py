@@ -16,8 +16,8 @@ from shoal.core.priority_scheduler import SlotPool
 from shoal.core.state import Block
 from shoal.core.state.packing import Packed, Spool
 from shoal.core.state.transfer import State
-from shoal.core.world import Payload, Peer, Tag, Task, Work, World
-from shoal.errors import Late, PeerLost
+from shoal.core.world import Payload, Peer, Tag, Task, Work, World, patiently
+from shoal.errors import PeerLost
 from shoal.runtime.experts.client import Asking
 from shoal.runtime.experts.expert_pass import ExpertPass
 from shoal.runtime.experts.host import Host
@@ -199,10 +199,7 @@ class ExpertTrainer(Trainer):
     async def _receive_backups(self) -> None:
         """Receive backup copies of remote experts, each time after their host has announced them."""
         while True:
-            try:
-                message = await self.world.recv_any(COPY)
-            except Late:
-                continue
+            message = await patiently(lambda: self.world.recv_any(COPY))
             moves = self._moves([message.source], [self.world.me])
             await self._back_up(moves, {}, Tag(BACKUP, message.tag.step))
 

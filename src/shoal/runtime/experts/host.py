@@ -17,8 +17,8 @@ from torch import Tensor, nn
 
 from shoal.core.priority_scheduler import PriorityScheduler
 from shoal.core.state import Block
-from shoal.core.world import Message, Payload, Tag, Work, World, dense, only_bytes
-from shoal.errors import BadMessage, Late
+from shoal.core.world import Message, Payload, Tag, Work, World, dense, only_bytes, patiently
+from shoal.errors import BadMessage
 from shoal.optim import LearningRate
 from shoal.runtime.experts.passage import Asked
 from shoal.runtime.experts.placement import Name
@@ -149,10 +149,7 @@ class Host:
     async def serve(self) -> None:
         """Serve requests until cancelled."""
         while True:
-            try:
-                waiting = [await self._world.recv_any(ASK)]
-            except Late:
-                continue
+            waiting = [await patiently(lambda: self._world.recv_any(ASK))]
             queued = min(MOST - 1, len(self._world.inbox(ASK)))
             queued = self._world.decide("experts asked", queued)
             waiting += [await self._world.recv_any(ASK) for _ in range(queued)]

@@ -28,6 +28,7 @@ from shoal.core.costs import Loss
 from shoal.core.world import Peer
 from shoal.errors import UserError
 from shoal.models.mixture import Chosen, Mixture
+from shoal.runtime.step.stage import gradient_of
 
 Asked = tuple[tuple[int, int], ...]
 """(expert, number of tokens) for each requested expert of a layer."""
@@ -175,7 +176,7 @@ class Passage:
         inputs = torch.zeros_like(cut.before[0])
         for peer, gradient in sorted(answers.items()):
             inputs.index_add_(0, cut.rows[peer], gradient.to(inputs.dtype))
-        gradients = [inputs, *map(_gradient, cut.behind)]
+        gradients = [inputs, *map(gradient_of, cut.behind)]
         roots = [(t, gradient) for t, gradient in zip(cut.before, gradients, strict=True) if t.requires_grad]
         if roots:
             torch.autograd.backward([t for t, _ in roots], [gradient for _, gradient in roots])
@@ -185,11 +186,7 @@ class Passage:
         if not self._cuts:
             return None
         cut = self._cuts[-1]
-        return cut.question.among({peer: _gradient(answer) for peer, answer in cut.answers.items()})
-
-
-def _gradient(leaf: Tensor) -> Tensor:
-    return torch.zeros_like(leaf) if leaf.grad is None else leaf.grad
+        return cut.question.among({peer: gradient_of(answer) for peer, answer in cut.answers.items()})
 
 
 def layers_of(model: nn.Module) -> dict[str, Mixture]:

@@ -24,7 +24,7 @@ from torch import Tensor
 from shoal.core.plan import Edge
 from shoal.core.priority_scheduler import PriorityScheduler, SlotPool
 from shoal.core.state import Block
-from shoal.core.world import Message, Payload, Peer, Tag, Task, Work
+from shoal.core.world import Message, Payload, Peer, Tag, Task, Work, patiently
 from shoal.errors import Late, PeerLost
 from shoal.runtime.flows import control_messages
 from shoal.runtime.flows.finding import flows_of
@@ -385,16 +385,16 @@ class FlowStep:
         for peer in peers:
             await self._send(peer, Tag(ANNOUNCE, self.t, (number,)), control_messages.said(self.world, announcement))
 
+    async def _next_control(self, kind: str, number: int, source: Peer) -> dict[str, Any]:
+        tag = Tag(kind, self.t, (number,))
+        return control_messages.heard(await patiently(lambda: self.world.recv(tag, source=source)))
+
     async def _listen(self, peer: Peer, received: dict[Peer, dict[str, Any]]) -> None:
         number = 0
         while True:
             try:
-                received[peer] = control_messages.heard(
-                    await self.world.recv(Tag(DONE, self.t, (number,)), source=peer)
-                )
+                received[peer] = await self._next_control(DONE, number, peer)
                 number += 1
-            except Late:
-                continue
             except PeerLost:
                 self._mark_failed(peer)
                 return
@@ -410,11 +410,7 @@ class FlowStep:
             nonlocal heard
             while not over.is_set():
                 try:
-                    announcement = control_messages.heard(
-                        await self.world.recv(Tag(ANNOUNCE, self.t, (heard + 1,)), source=leader)
-                    )
-                except Late:
-                    continue
+                    announcement = await self._next_control(ANNOUNCE, heard + 1, leader)
                 except PeerLost as lost:
                     self._failure = lost
                     self._changed.set()

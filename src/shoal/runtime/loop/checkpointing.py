@@ -18,11 +18,10 @@ from typing import Any
 from torch import Tensor, nn
 
 from shoal.core import inputs
-from shoal.core.decisions import decide_at_leader
+from shoal.core.decisions import decide_at_leader, validated
 from shoal.core.state import checkpoint, merge, snapshot
 from shoal.core.state.best import Best, as_meta, in_meta
 from shoal.core.world import Peer, Tag, Task, Work, World
-from shoal.errors import BadMessage
 from shoal.job import Job
 from shoal.job.migrations import OTHER_TOKENS
 from shoal.mixing import mixing_of
@@ -332,8 +331,4 @@ def cannot_write(peer: Peer, error: OSError) -> str:
 
 
 def _shards(report: Mapping[str, Any], peer: Peer, step: int) -> list[checkpoint.ShardInfo]:
-    raw = report.get("shards")
-    fields = {"peer", "file", "nbytes", "sha256"}
-    if not isinstance(raw, list) or not all(isinstance(s, dict) and set(s) == fields for s in raw):
-        raise BadMessage(peer, step, f"{WHOLE}: not readable")
-    return [checkpoint.ShardInfo(**shard) for shard in raw]
+    return validated(peer, Tag(WHOLE, step), list[checkpoint.ShardInfo], report.get("shards"))

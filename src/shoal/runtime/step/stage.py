@@ -188,7 +188,7 @@ class Stage(ABC):
         saved.block_bytes = 0.0
         if saved.deferred is None:
             del self._saved[m]
-        return {edge.value: _gradient(leaves[edge.value]) for edge in self.input_edges if edge.gradient}
+        return {edge.value: gradient_of(leaves[edge.value]) for edge in self.input_edges if edge.gradient}
 
     def weight_gradients(self, m: int) -> None:
         """Compute the weight gradients of micro-batch `m` that `backward` deferred."""
@@ -199,7 +199,7 @@ class Stage(ABC):
 
     def borrowed_gradients(self) -> dict[str, Tensor]:
         """Return the step's gradients of the borrowed parameters, and release those parameters."""
-        gradients = {e.value: _gradient(self._borrowed[e.value]) for e in self.borrowed_edges if e.gradient}
+        gradients = {e.value: gradient_of(self._borrowed[e.value]) for e in self.borrowed_edges if e.gradient}
         self._borrowed.clear()
         return gradients
 
@@ -305,6 +305,6 @@ class TimingStage(Stage):
         raise AssertionError("timing mode computes nothing")
 
 
-def _gradient(leaf: Tensor) -> Tensor:
+def gradient_of(leaf: Tensor) -> Tensor:
     """Zeros if the activation was unused, because its sender still waits for a gradient."""
     return torch.zeros_like(leaf) if leaf.grad is None else leaf.grad

@@ -158,10 +158,6 @@ class _Channel:
     rate: Callable[[], float]
     on_progress: Callable[[TransferProgress], None]
 
-    @property
-    def receipts(self) -> Tag:
-        return receipts_of(self.tag)
-
 
 class _Sender[M: Move]:
     """Sends moves to one receiver, and follows its receipts until it has finished."""
@@ -186,7 +182,7 @@ class _Sender[M: Move]:
         await sending
 
     async def _follow_receipts(self) -> None:
-        tag = self._channel.receipts
+        tag = receipts_of(self._channel.tag)
         while not self._finished:
             message = await with_retries(partial(self._world.recv, tag, source=self._receiver), 1)
             done, moves, nbytes, self._acknowledged = _numbers(message, 4)
@@ -215,7 +211,7 @@ class _Sender[M: Move]:
             self._receipt.clear()
             await self._receipt.wait()  # `_follow_receipts` has the deadline
         if self._finished:
-            raise BadMessage(self._receiver, channel.tag.step, f"{channel.receipts.kind}: finished too early")
+            raise BadMessage(self._receiver, channel.tag.step, f"{receipts_of(channel.tag).kind}: finished too early")
         nbytes = min(left, self._piece_bytes)
         piece = await world.run(partial(reader.read, nbytes), Work("copy", lane="serve", slow=True))
         body = Payload((piece,) if world.numeric else (), nbytes, str(left - nbytes))
@@ -300,7 +296,7 @@ class _Receiver[M: Move]:
 
     def _acknowledge_if_due(self) -> None:
         world = self._world
-        tag = self._channel.receipts
+        tag = receipts_of(self._channel.tag)
         nbytes = self._taken.total()
         finished = self._done == len(self._moves)
         due = nbytes - self._acknowledged >= WINDOW_BYTES / 4 or world.now() - self._acknowledged_at >= RECEIPT_S

@@ -117,7 +117,7 @@ class Inbox:
         """
         queue = self._queues.get((source, tag))
         if queue is not None:
-            return self._remove(source, tag, queue.pop(0))
+            return self._remove(source, tag, queue[0])
         if source in self._lost:
             raise PeerLost(source, tag.step, self._lost[source])
         if unbroken and source in self._broken:
@@ -134,7 +134,6 @@ class Inbox:
         """
         for number, message in self._kinds.get(kind, {}).items():
             if match is None or match(message):
-                self._queues[message.source, message.tag].remove(number)
                 return self._remove(message.source, message.tag, number)
         if (last := self._last_lost()) is not None:
             raise PeerLost(last[0], 0, last[1])
@@ -149,7 +148,6 @@ class Inbox:
         """Drop arrived messages of this kind with a step below `before_step`; returns how many."""
         old = [(n, m) for n, m in self._kinds.get(kind, {}).items() if m.tag.step < before_step]
         for number, message in old:
-            self._queues[message.source, message.tag].remove(number)
             self._remove(message.source, message.tag, number)
         return len(old)
 
@@ -158,7 +156,6 @@ class Inbox:
         for messages in list(self._kinds.values()):
             for number, message in list(messages.items()):
                 if message.mark not in (0, mark):
-                    self._queues[message.source, message.tag].remove(number)
                     self._remove(message.source, message.tag, number)
 
     def lose(self, peer: Peer, why: str) -> None:
@@ -286,7 +283,8 @@ class Inbox:
     # ---------------------------------------------------------------------------------------------- messages
 
     def _remove(self, source: Peer, tag: Tag, number: int) -> Message:
-        """Take message `number`, already off its queue, out of its kind."""
+        """Take message `number` out of its queue and its kind."""
+        self._queues[source, tag].remove(number)
         if not self._queues[source, tag]:
             del self._queues[source, tag]
         messages = self._kinds[tag.kind]

@@ -11,11 +11,11 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from typing import Protocol
 
 from shoal.core.world import Peer, Tag
 from shoal.errors import FINISHED, Late, PeerError, PeerLost, ShoalError, UserError
 from shoal.transport import URGENT, Frame
+from shoal.transport.peering import Links
 from shoal.utils.local_paths import problem_for_others
 
 TICKS = 10
@@ -31,13 +31,6 @@ TEXT_LIMIT = 2000
 
 OnGone = Callable[[Peer, str, bool], None]
 """Called with the peer, the reason, and whether it failed, that is, ended without finishing its program."""
-
-
-class FrameSender(Protocol):
-    """The part of a transport that failure detection uses."""
-
-    async def send(self, peer: Peer, frame: Frame, *, priority: int = 0) -> None: ...
-    def heard(self, peer: Peer) -> int: ...
 
 
 class Peers:
@@ -57,7 +50,7 @@ class Peers:
         self,
         me: Peer,
         monitored: Callable[[], Iterable[Peer]],
-        transport: FrameSender,
+        transport: Links,
         *,
         deadline: float,
         tolerated: Callable[[], float] = float,
