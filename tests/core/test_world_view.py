@@ -1,44 +1,45 @@
-"""A view passes every member of `World` on, with its arguments and its result."""
+"""A view passes every member of `World` on, and overrides members only with their own parameters."""
 
 from __future__ import annotations
 
-import asyncio
 import inspect
-from unittest.mock import create_autospec
+from pkgutil import resolve_name
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from shoal.core.world import World
 from shoal.core.world_view import WorldView
 
-PROPERTIES = [name for name, member in vars(World).items() if isinstance(member, property)]
-METHODS = [name for name, member in vars(World).items() if inspect.isfunction(member) and not name.startswith("_")]
+MEMBERS = [name for name in vars(World) if not name.startswith("_")]
+VIEWS = [
+    "shoal.mixing._islands:Islands",
+    "shoal.runtime.elastic.replicas.pending_transfers:_PatientWorld",
+    "shoal.runtime.elastic.shards.exchange:_Isolated",
+    "shoal.runtime.elastic.views:_Among",
+    "shoal.runtime.hooks.transfer_order:OrderedWorld",
+]
 
 
-@pytest.fixture(scope="module")
-def world() -> World:
-    return create_autospec(World, instance=True)
-
-
-def test_properties_follow_the_world(world: World) -> None:
+def test_members_follow_the_world() -> None:
+    world: Any = SimpleNamespace(_private=1)
     view = WorldView(world)
-    for name in PROPERTIES:
-        value = object()
-        setattr(world, name, value)
-        assert getattr(view, name) is value, name
+    for name in MEMBERS * 2:
+        setattr(world, name, object())
+        assert getattr(view, name) is getattr(world, name), name
+    assert not hasattr(view, "_private")
 
 
-@pytest.mark.parametrize("name", METHODS)
-def test_a_call_reaches_the_world(world: World, name: str) -> None:
-    signature = inspect.signature(getattr(World, name))
-    assert inspect.signature(getattr(WorldView, name)) == signature
-    _, *parameters = signature.parameters.values()
-    named = (inspect.Parameter.KEYWORD_ONLY, inspect.Parameter.VAR_KEYWORD)
-    arguments = [object() for each in parameters if each.kind not in named]
-    keywords = {each.name: object() for each in parameters if each.kind in named}
-    result = getattr(WorldView(world), name)(*arguments, **keywords)
-    if inspect.iscoroutinefunction(getattr(World, name)):
-        result = asyncio.run(result)
-    method = getattr(world, name)
-    method.assert_called_once_with(*arguments, **keywords)
-    assert result is (None if signature.return_annotation == "None" else method.return_value)
+def form_of(member: Any) -> Any:
+    if isinstance(member, property):
+        return property
+    parameters = inspect.signature(member).parameters.values()
+    return inspect.iscoroutinefunction(member), [str(parameter) for parameter in parameters]
+
+
+@pytest.mark.parametrize("view", VIEWS)
+def test_overrides_fit_the_interface(view: str) -> None:
+    overrides = {name: form_of(member) for name, member in vars(resolve_name(view)).items() if name in MEMBERS}
+    assert overrides
+    assert overrides == {name: form_of(vars(World)[name]) for name in overrides}
