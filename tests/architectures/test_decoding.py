@@ -13,8 +13,9 @@ import torch
 
 from architectures.sweep import kinds, save_miniature
 from architectures.test_sweep import VARIED
+from plain_generation import sample
 from shoal.core.graph.modules import boundaries, eager
-from shoal.models import hugging_face, sample
+from shoal.models import hugging_face
 from shoal.models.batching import Batching, next_tokens
 from shoal.models.decoding import Decoder, Prompt, batches
 from shoal.models.losses import next_token

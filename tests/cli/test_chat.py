@@ -163,7 +163,8 @@ def test_a_quantised_pipeline_that_does_not_fit_answers_on_its_workers(
 def test_the_built_in_gpt_continues_a_text_beyond_its_context(shoal: Shoal, tiny_job: Path) -> None:
     from safetensors.torch import load_file
 
-    from shoal import job, models
+    from plain_generation import sample
+    from shoal import job
     from shoal.core import loading
 
     succeeds(shoal, "simulate", tiny_job, "--workers", 1)
@@ -171,9 +172,7 @@ def test_the_built_in_gpt_continues_a_text_beyond_its_context(shoal: Shoal, tiny
     model = loading.load(job.load(tiny_job)).model
     model.load_state_dict(load_file("out/model.safetensors"))
     (answer,) = answers(shoal, "runs/tiny-virtual", "the quick", "--max-tokens", 20)
-    assert [*b"the quick", *answer["tokens"]] == models.sample(
-        model, b"the quick", tokens=20, context=16, temperature=0
-    )
+    assert [*b"the quick", *answer["tokens"]] == sample(model, b"the quick", tokens=20, context=16, temperature=0)
     assert succeeds(shoal, "chat", "runs/tiny-virtual", "the\x1b[2J", "--max-tokens", 1).startswith("the\x1b[2J")
     for words in (["--base"], ["--system", "a"], ["--stages"], ["--temperature", "inf"], ["--step", "5"]):
         ran = shoal("chat", "runs/tiny-virtual", "the", *words)

@@ -7,7 +7,6 @@ valid target gives (0, 0), never NaN.
 """
 
 from shoal.models.build import build, load_loss
-from shoal.models.generate import sample
 from shoal.models.trained import load_into
 
-__all__ = ["build", "load_into", "load_loss", "sample"]
+__all__ = ["build", "load_into", "load_loss"]

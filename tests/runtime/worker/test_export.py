@@ -9,6 +9,7 @@ import pytest
 import safetensors.torch
 import torch
 
+from plain_generation import sample
 from runtime.worker.networks import NET, bigram
 from runtime.worker.pipelines import BASE, planned, route
 from shoal import cluster as clusters
@@ -18,7 +19,6 @@ from shoal.core.plan import Plan
 from shoal.core.world import Tag, World
 from shoal.errors import BadMessage, Notice, UserError
 from shoal.job import Job, load
-from shoal.models.generate import sample
 from shoal.planners import Draft, planning
 from shoal.runtime.export.export import FILE, export, newest
 from shoal.runtime.loop.gathering import gather
