@@ -30,7 +30,7 @@ def test_each_heuristic_on_a_graph_solved_by_hand() -> None:
     graph = Graph((*(Node(loads=(("port", seconds),)) for seconds in (2.0, 1.0, 3.0)), Node((2,), delay_s=10.0)))
     solved = {"fifo": ((0, 1, 2), 16.0), "smallest-bottleneck": ((1, 0, 2), 16.0), "critical-path": ((2, 0, 1), 13.0)}
     for policy, (expected, seconds) in solved.items():
-        assert order(graph, policy) == expected and timeline(graph, expected).makespan_s == seconds
+        assert order(graph, policy) == expected and max(timeline(graph, expected).ends_s) == seconds
 
 
 def test_a_coflow_is_preempted_and_others_use_what_it_leaves() -> None:
@@ -44,7 +44,7 @@ def test_ports_and_dependencies_are_respected(policy: str) -> None:
         ranked = order(graph, policy)
         assert sorted(ranked) == graph.coflows
         found, nodes = timeline(graph, ranked), [graph.nodes[k] for k in ranked]
-        assert found.makespan_s >= graph.lower_bound_s - 1e-9
+        assert max(found.ends_s) >= graph.lower_bound_s - 1e-9
         for k, node in enumerate(graph.nodes):
             assert found.starts_s[k] == max((found.ends_s[before] for before in node.after), default=0.0)
             assert found.ends_s[k] - found.starts_s[k] >= node.bottleneck_s + node.delay_s - 1e-9
@@ -68,4 +68,6 @@ def test_the_policy_is_small_and_ignores_numbering_and_scale() -> None:
 @pytest.mark.system
 def test_the_learned_policy_beats_fifo_on_unseen_graphs() -> None:
     graphs = [random_graph(seed, 24) for seed in range(40)]
-    assert statistics.mean(timeline(g, order(g, "learned")).makespan_s / timeline(g).makespan_s for g in graphs) < 0.98
+    assert (
+        statistics.mean(max(timeline(g, order(g, "learned")).ends_s) / max(timeline(g).ends_s) for g in graphs) < 0.98
+    )

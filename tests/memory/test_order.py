@@ -34,10 +34,11 @@ def test_every_piece_is_there_when_it_is_needed_and_the_room_suffices(seed: int)
 
 def test_with_room_for_all_each_piece_comes_once() -> None:
     order = Order(dict.fromkeys(range(5), 2), 10)
+    fetched = []
     for expected in ([], [0, 1, 2, 3, 4]):
         order.begin(expected)
         for piece in range(5):
-            order.need([piece])
-            while order.ahead():
-                pass
-    assert order.fetched == 10
+            fetched += order.need([piece])[1]
+            while found := order.ahead():
+                fetched.append(found[1])
+    assert fetched == [0, 1, 2, 3, 4]

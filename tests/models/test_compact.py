@@ -34,7 +34,7 @@ def test_each_element_is_within_half_a_step(kind: Kind, shape: tuple[int, int]) 
     layer = nn.Linear(*shape)
     layer.weight.data[0].zero_()
     before = layer.weight.detach().clone()
-    whole = Matrix(given(layer), kind).whole(torch.float32)
+    whole = Matrix(given(layer), kind).stored().whole(torch.float32)
     pad = -before.numel() % BLOCK
     blocks, off = (nn.functional.pad(x.reshape(-1), (0, pad)).view(-1, BLOCK) for x in (before, whole - before))
     allowed = (HALF_A_STEP[kind] + 2.0**-8) * blocks.abs().amax(1)
@@ -52,7 +52,7 @@ def test_a_pass_keeps_no_matrix_and_has_its_gradient(kind: Kind) -> None:
     wanted = x
     for layer in model:
         assert isinstance(layer, Matrix)
-        wanted = nn.functional.linear(wanted, layer.whole(torch.float32), layer.bias)
+        wanted = nn.functional.linear(wanted, layer.stored().whole(torch.float32), layer.bias)
     torch.testing.assert_close(y, wanted)
     torch.testing.assert_close(got, torch.autograd.grad(wanted.square().sum(), x)[0])
     assert not saved_by(model, lambda: model(x))
@@ -150,7 +150,7 @@ def test_experts_and_subclasses_of_linear_stay_quantised(family: str) -> None:
         if codes[name].dtype == torch.bfloat16:
             weight.data = codes[name].float()
         elif codes[name].dtype == torch.int8 and name not in large:
-            weight.data = model.get_submodule(name.removesuffix(".weight")).whole(torch.float32)  # type: ignore[operator]
+            weight.data = model.get_submodule(name.removesuffix(".weight")).stored().whole(torch.float32)  # type: ignore[operator]
     torch.testing.assert_close(
         loss_and_gradients(copy.deepcopy(model)), loss_and_gradients(wanted), rtol=1e-4, atol=1e-4
     )

@@ -43,18 +43,13 @@ DTYPES = dict.fromkeys(("float32", "bfloat16", "float16", "auto"), torch.float32
 """Dtype of parameters by ``run.precision``; the 16-bit ones mean float32 parameters under autocast."""
 
 
-def load(
-    job: Job, *, device: torch.device | None = None, within: AbstractContextManager[object] | None = None
-) -> LoadedJob:
+def load(job: Job, *, device: torch.device | None = None) -> LoadedJob:
     """Load what `job` names. Weights depend on ``run.seed`` alone.
-
-    Args:
-        within: entered while the model is made.
 
     Raises:
         UserError: the factory, the loss or the data cannot be used; names the job's key.
     """
-    loaded = skeleton(job, within=within)
+    loaded = skeleton(job)
     placeholders.materialize(loaded.model, lambda tensor: tensor.to(device))
     return loaded if device is None else replace(loaded, model=loaded.model.to(device))
 
@@ -69,6 +64,7 @@ def skeleton(
     """As `load`, but the weights of ``model.pretrained`` are placeholders; see `shoal.utils.placeholders`.
 
     Args:
+        within: entered while the model is made.
         weights: they will be read, so those of a model on the Hub must be downloaded.
         corpus: instead of the job's, such as that of `outline`.
     """

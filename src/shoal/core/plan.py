@@ -14,33 +14,14 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from shoal.core.routes import Edge, Page, Route, Segment, Work
+from shoal.core.routes import Edge as Edge
+from shoal.core.routes import Page, Route, Segment, Work
 from shoal.job import migrations
 from shoal.utils.deserialize import rebuilt
 from shoal.utils.trace import Span
 
 if TYPE_CHECKING:
     from shoal.compress import Codec
-
-__all__ = [
-    "BlockSpec",
-    "Costs",
-    "Edge",
-    "ExpertLayer",
-    "Experts",
-    "Load",
-    "Page",
-    "ParamSlice",
-    "Plan",
-    "Prediction",
-    "ReferencePass",
-    "Route",
-    "Segment",
-    "Sync",
-    "TensorSpec",
-    "Work",
-    "split",
-]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -29,7 +29,7 @@ class Order[Piece: Hashable]:
     def __init__(self, sizes: Mapping[Piece, int], room: float) -> None:
         self.sizes, self.room = sizes, room
         self.held: dict[Piece, None] = {}
-        self.bytes = self.most = self.fetched = 0
+        self.bytes = self.most = 0
         self._needed: tuple[Piece, ...] = ()
         self._noted: list[Piece] = []
         self._next_use = defaultdict[Piece, float](lambda: math.inf)
@@ -124,7 +124,6 @@ class Order[Piece: Hashable]:
     def _admit(self, piece: Piece) -> None:
         self.held[piece] = None
         self.bytes += self.sizes[piece]
-        self.fetched += self.sizes[piece]
         self.most = max(self.most, self.bytes)
 
     def _evict(self, piece: Piece) -> None:

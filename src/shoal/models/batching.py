@@ -55,16 +55,13 @@ class Batching:
 
     Args:
         most_tokens: in all caches, with their padding. A single answer may have more.
-        most_answers: that are written at a time.
     """
 
-    def __init__(
-        self, model: nn.Module, most_tokens: int, *, in_float64: bool = False, most_answers: int = BATCH
-    ) -> None:
+    def __init__(self, model: nn.Module, most_tokens: int, *, in_float64: bool = False) -> None:
         self._interface = ModelInterface(model)
         self._takes_batches = self._interface.takes_batches(in_float64=in_float64)
         self._most_tokens = most_tokens
-        self._most_answers = most_answers
+        self._most_answers = BATCH
         self._numbers = itertools.count()
         self._waiting = list[Draft]()
         self._running = list[Draft]()

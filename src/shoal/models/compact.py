@@ -136,10 +136,6 @@ class Matrix(nn.Module):
         levels = _levels_needed(self.scale, self.levels)
         return Stored(upcasts.operand(self.weight), self.scale, levels, tuple(self.shape), flipped=self.transposed)
 
-    def whole(self, dtype: torch.dtype) -> Tensor:
-        """The dequantised weight, [out, in]."""
-        return self.stored().whole(dtype)
-
 
 def _levels_needed(scale: Tensor | None, levels: Tensor | None) -> Tensor | None:
     """`levels`, unless bitsandbytes dequantises the weight."""

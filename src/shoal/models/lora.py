@@ -171,12 +171,6 @@ def factors(model: nn.Module) -> dict[Factor, list[nn.Parameter]]:
     return found
 
 
-def merge(model: nn.Module) -> nn.Module:
-    """Merge the adapter into the weights and return the plain model. `model` is unusable afterwards."""
-    adapted: Any = model
-    return adapted.merge_and_unload()
-
-
 def _add_dropout(model: nn.Module, config: Any, probability: float) -> None:
     """Add dropout to the adapters of layers. Those of bare parameters, such as stacked experts, have no input to drop,
     and `peft` refuses a configuration that has both."""

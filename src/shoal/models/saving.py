@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import Notice
-from shoal.models import adapter_files, lora, vocabulary, weight_files
+from shoal.models import adapter_files, vocabulary, weight_files
 from shoal.models.deferred import Deferred
 from shoal.models.weight_files import Source
 from shoal.utils import hub, placeholders
@@ -31,9 +31,10 @@ _ADDING = ("Linear", "Embedding", "Conv1d", "Conv2d", "ParamWrapper")
 
 
 def merged(model: Any) -> nn.Module:
-    """Like `shoal.models.lora.merge`, but placeholders are merged lazily, when they are read.
+    """The plain model, with the adapter merged into its weights. `model` is unusable afterwards.
 
-    A tied weight with an adapter is untied: `peft` would add the adapter to every use of it.
+    Placeholders are merged when they are read. A tied weight with an adapter is untied: `peft` would add the
+    adapter to every use of it.
     """
     from peft.tuners.lora import LoraLayer
     from peft.utils import ModulesToSaveWrapper
@@ -45,7 +46,7 @@ def merged(model: Any) -> nn.Module:
     _untie(model, tied)
     if not all(type(layer).__name__ in _ADDING for layer in layers):
         placeholders.materialize(model)
-        return lora.merge(model)
+        return model.merge_and_unload()
     for layer in layers:
         base = layer.get_base_layer()
         name = getattr(layer, "parameter_name", "weight")  # a stack of experts has its own

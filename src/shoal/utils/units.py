@@ -239,9 +239,6 @@ bandwidth = BANDWIDTH.parse
 seconds = SECONDS.parse
 """Seconds of ``"20 ms"``, ``"15 s"``, ``"10 min"`` or ``"2 h"``."""
 
-flops = FLOPS.parse
-"""FLOP/s of ``"10 TFLOP/s"`` or ``"10 TFLOPS"``."""
-
 
 def byte_count(raw: object) -> int:
     """Bytes of ``"24 GiB"`` or ``"500 MB"``, rounded to a whole number."""

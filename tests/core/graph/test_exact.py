@@ -150,7 +150,7 @@ def test_dropout_is_drawn_by_operator() -> None:
     cut = copy.deepcopy(model)
     first = by_parts(captured, [captured.graph.ops_of(range(count))], whole, one)
     second = by_parts(captured, [captured.graph.ops_of([k]) for k in range(count)], cut, one)
-    assert first == second and captured.random
+    assert first == second and any("dropout" in op.target for op in captured.graph.ops)
     for p, q in zip(whole.parameters(), cut.parameters(), strict=True):
         assert torch.allclose(p.grad, q.grad, rtol=0, atol=1e-12)  # type: ignore[arg-type]
 

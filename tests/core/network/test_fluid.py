@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import permutations
 from unittest import mock
 
@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from core.network.test_maxmin import reference
 from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster, Link
-from shoal.core.network import AdaptiveNetwork, FluidNetwork, fluid
+from shoal.core.network import AdaptiveNetwork, FluidNetwork, fluid, underlay
 
 MEGABYTE = 1e6
 
@@ -164,16 +164,15 @@ def test_slower_is_never_faster() -> None:
 class Naive:
     """Every flow on its own, every rate from scratch at every event: the same model without any of its short cuts."""
 
-    network: FluidNetwork
-    left: dict[int, float]
+    left: dict[int, float] = field(default_factory=dict)
+    crossed: dict[int, dict[str, float]] = field(default_factory=dict)
     now: float = 0.0
 
     def rates(self) -> dict[int, float]:
-        crossing = self.network.crossing()
-        names = list(crossing)
         flows = sorted(self.left)
-        ways = [{r for r, name in enumerate(names) if flow in crossing[name][1]} for flow in flows]
-        rates = reference([crossing[name][0] for name in names], ways, [math.inf] * len(flows))
+        capacities = {name: capacity for flow in flows for name, capacity in self.crossed[flow].items()}
+        paths = [{r for r, name in enumerate(capacities) if name in self.crossed[flow]} for flow in flows]
+        rates = reference([*capacities.values()], paths, [math.inf] * len(flows))
         return dict(zip(flows, rates, strict=True))
 
 
@@ -195,8 +194,7 @@ def test_what_is_recomputed_is_what_everything_anew_would_be(seed: int) -> None:
     """Random starts, cancellations and ends; after each, rates equal the reference and every byte is accounted for."""
     draw = random.Random(seed)
     cluster = random_cluster(draw)
-    network, naive = FluidNetwork(cluster), Naive(FluidNetwork(cluster), {})
-    naive.network = network
+    network, naive = FluidNetwork(cluster), Naive()
     now, sent = 0.0, dict[int, float]()
     for flow in range(25):
         now += draw.choice([0.0, 0.1, 0.7])
@@ -219,6 +217,7 @@ def test_what_is_recomputed_is_what_everything_anew_would_be(seed: int) -> None:
             size = draw.choice([1e5, 1e6, 1e6, 3e6])
             network.start(flow, src, dst, size, now)
             naive.left[flow], sent[flow] = size, 0.0
+            naive.crossed[flow] = underlay.ways(cluster, src, dst)
         assert network.rates() == pytest.approx(naive.rates(), rel=1e-6)
 
 

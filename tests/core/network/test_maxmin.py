@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.core.network import fill
-from shoal.core.network.maxmin import fill_arrays
+from shoal.core.network.maxmin import fill, fill_arrays
 
 
 def reference(capacities: list[float], flows: list[set[int]], caps: list[float]) -> list[float]:

@@ -66,7 +66,7 @@ def trained(job: Job, out: Path, workers: int) -> dict[str, Tensor]:
     plan = planning.plan(job, clusters.local(workers))
     rehearse(job, clusters.local(workers), plan, folder=RunFolder(out).make()).or_raise()
     stored = newest(out / "checkpoints", None)
-    return dict(merge.merged(stored, peers=tuple(sorted(stored.shards)), fields=(snapshot.MODEL,))[0])
+    return dict(merge.merged(stored, fields=(snapshot.MODEL,))[0])
 
 
 @pytest.mark.parametrize(

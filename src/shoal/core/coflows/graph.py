@@ -87,10 +87,6 @@ class Timeline:
     starts_s: Sequence[float]
     ends_s: Sequence[float]
 
-    @property
-    def makespan_s(self) -> float:
-        return max(self.ends_s, default=0.0)
-
 
 def speeds(nodes: Iterable[Node]) -> list[float]:
     """The fraction of each coflow that is sent per second, if each takes what those before it leave of its ports.

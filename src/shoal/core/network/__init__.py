@@ -16,22 +16,10 @@ from shoal.cluster import Cluster
 from shoal.core.network.adaptive import AdaptiveNetwork
 from shoal.core.network.fluid import FluidNetwork
 from shoal.core.network.interface import Network, Watcher, ring_rounds
-from shoal.core.network.maxmin import fill
 from shoal.core.network.packets import PacketNetwork
 from shoal.core.network.underlay import underlay_of, ways
 
-__all__ = [
-    "NETWORKS",
-    "AdaptiveNetwork",
-    "FluidNetwork",
-    "Network",
-    "PacketNetwork",
-    "Watcher",
-    "fill",
-    "ring_rounds",
-    "underlay_of",
-    "ways",
-]
+__all__ = ["NETWORKS", "FluidNetwork", "Network", "Watcher", "ring_rounds", "underlay_of", "ways"]
 
 NETWORKS: Mapping[str, Callable[[Cluster], Network]] = {
     "fluid": FluidNetwork,

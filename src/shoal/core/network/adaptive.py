@@ -63,14 +63,10 @@ class _Connection:
 
 
 class AdaptiveNetwork(MessageNetwork[_Connection]):
-    """A `Network` of windows and streams.
+    """A `Network` of windows and streams."""
 
-    Args:
-        packet: bytes of a packet.
-    """
-
-    def __init__(self, cluster: Cluster, *, packet: int = PACKET) -> None:
-        super().__init__(cluster, packet=packet)
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
         self.streams = 0
         """The number of streams started so far."""
         self._fluid = FluidNetwork(cluster)
@@ -121,7 +117,7 @@ class AdaptiveNetwork(MessageNetwork[_Connection]):
 
     def _connect(self, src: str, dst: str) -> _Connection:
         full, trip = self.bandwidth(src, dst), self._round_trip(src, dst)
-        return _Connection(src, dst, full, trip + self._packet / full, Window(trip))
+        return _Connection(src, dst, full, trip + PACKET / full, Window(trip))
 
     def _post(self, connection: _Connection, number: int, nbytes: float) -> None:
         connection.messages.append(_Message(number, nbytes))
@@ -159,7 +155,7 @@ class AdaptiveNetwork(MessageNetwork[_Connection]):
 
     def _fills(self, connection: _Connection, rate: float) -> bool:
         """Whether the window is large enough for this rate."""
-        return connection.full == math.inf or connection.window.size * self._packet >= rate * connection.trip
+        return connection.full == math.inf or connection.window.size * PACKET >= rate * connection.trip
 
     def _stream_done(self, connection: _Connection) -> None:
         """Handle a stream that has been sent completely."""
@@ -190,8 +186,8 @@ class AdaptiveNetwork(MessageNetwork[_Connection]):
     def _burst(self, connection: _Connection) -> None:
         """Start to send what the window allows, or wait for an acknowledgement."""
         flying = connection.flying
-        connection.left = connection.window.size * self._packet - sum(sent for _, sent in flying)
-        if flying and connection.left < self._packet and not self._fills(connection, connection.full):
+        connection.left = connection.window.size * PACKET - sum(sent for _, sent in flying)
+        if flying and connection.left < PACKET and not self._fills(connection, connection.full):
             connection.waits = True
             self.streams += 1
             heapq.heappush(self._answers, (flying[0][0], self.streams, connection))
@@ -214,6 +210,6 @@ class AdaptiveNetwork(MessageNetwork[_Connection]):
             sent = flying.popleft()[1]
             total = max(total, connection.before + sent / 2.0)  # it overlapped the previous burst's acknowledgements
             connection.before = sent
-            rate = connection.rate / self._packet
-            most = rate * (connection.trip + max(SHORTEST * self._packet / connection.full, QUEUE_S))
-            connection.window.answered(self._now, sent / self._packet, total / self._packet, rate, most)
+            rate = connection.rate / PACKET
+            most = rate * (connection.trip + max(SHORTEST * PACKET / connection.full, QUEUE_S))
+            connection.window.answered(self._now, sent / PACKET, total / PACKET, rate, most)

@@ -152,14 +152,6 @@ class FluidNetwork:
             self._table.write_rates()
         return {flow: self._path_of[flow].rate for flow in sorted(self._path_of)}
 
-    def crossing(self) -> dict[str, tuple[float, list[int]]]:
-        """Resources in use: name → (capacity in bytes/s, flows that cross it)."""
-        return {
-            name: (resource.capacity, sorted(flow for path in resource.paths for _, flow in path.flows))
-            for name, resource in sorted(self._resources.items())
-            if resource.paths
-        }
-
     # ------------------------------------------------------------------------------------------------ paths
 
     def _path(self, src: str, dst: str) -> Path:

@@ -20,15 +20,10 @@ SHORTEST = 64
 
 
 class MessageNetwork[C](ABC):
-    """A `Network` with a connection `C` from each device to each other one.
+    """A `Network` with a connection `C` from each device to each other one."""
 
-    Args:
-        packet: bytes of a packet.
-    """
-
-    def __init__(self, cluster: Cluster, *, packet: int = PACKET) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self._packet = packet
         self._now = 0.0
         self._connections: dict[tuple[str, str], C] = {}
         self._carrier: dict[int, C] = {}  # the connection of each active message

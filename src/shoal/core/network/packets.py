@@ -77,14 +77,10 @@ class _Queue:
 
 
 class PacketNetwork(MessageNetwork[_Connection]):
-    """A `Network` of packets.
+    """A `Network` of packets."""
 
-    Args:
-        packet: bytes of a packet.
-    """
-
-    def __init__(self, cluster: Cluster, *, packet: int = PACKET) -> None:
-        super().__init__(cluster, packet=packet)
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
         self.packets = 0
         """The number of packets sent so far."""
         self._queues: dict[str, _Queue] = {}
@@ -150,7 +146,7 @@ class PacketNetwork(MessageNetwork[_Connection]):
             self._push(self._now, self._arrive, connection)
 
     def _queue(self, capacity: float) -> _Queue:
-        return _Queue(capacity, max(SHORTEST * self._packet, QUEUE_S * capacity))
+        return _Queue(capacity, max(SHORTEST * PACKET, QUEUE_S * capacity))
 
     def _gate(self, connection: _Connection, src: str, dst: str) -> None:
         """Apply the current `limit` to `connection`."""
@@ -171,12 +167,11 @@ class PacketNetwork(MessageNetwork[_Connection]):
         """Send what the window allows."""
         unsent = connection.unsent
         window = connection.window
-        packet = self._packet
         while unsent and connection.in_flight + 1 <= window.size and connection.most:
             message = unsent[0]
-            if message.unsent > packet:
-                size = packet
-                message.unsent -= packet
+            if message.unsent > PACKET:
+                size = PACKET
+                message.unsent -= PACKET
             else:
                 size = message.unsent
                 message.unsent = 0.0
@@ -250,7 +245,7 @@ class PacketNetwork(MessageNetwork[_Connection]):
             line = lines[longest]
             dropped = line.pop()
             queue.held -= dropped[3]
-            answer = queue.free + len(line) * len(lines) * self._packet / queue.capacity + longest.round_trip
+            answer = queue.free + len(line) * len(lines) * PACKET / queue.capacity + longest.round_trip
             self._push(answer, self._lost, dropped)
             if not line:
                 del lines[longest]

@@ -39,11 +39,7 @@ def names_of(tensors: Mapping[str, Tensor]) -> set[str]:
 
 
 def merged(
-    found: Found,
-    names: Collection[str] | None = None,
-    *,
-    peers: Collection[Peer] | None = None,
-    fields: Collection[str] = KEPT,
+    found: Found, names: Collection[str] | None = None, *, fields: Collection[str] = KEPT
 ) -> tuple[dict[str, Tensor], dict[str, Scalar]]:
     """Tensors and scalars of the parameters, slices and buffers `names`, as `snapshot.restore` takes them.
 
@@ -51,13 +47,12 @@ def merged(
 
     Args:
         names: None: all that were written, whole.
-        peers: the peers whose shards are read; None: all.
 
     Raises:
         UserError: a shard is damaged or not on this disk, no shard has one of `names`, or its shapes differ between
             shards.
     """
-    shards = ((peer, checkpoint.read_shard(found, peer)) for peer in sorted(found.shards if peers is None else peers))
+    shards = ((peer, checkpoint.read_shard(found, peer)) for peer in sorted(found.shards))
     return _combined(str(found.path), shards, names, fields)
 
 

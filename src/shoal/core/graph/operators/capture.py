@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
 
 import torch
 from torch import Tensor, fx, nn
@@ -124,11 +123,6 @@ class Captured:
     def buffers(self, ops: Iterable[str]) -> set[str]:
         """The names of the buffers that these operators need."""
         return {name for op in ops for name in self.graph.by_name[op].buffers}
-
-    @cached_property
-    def random(self) -> frozenset[str]:
-        """Operators that draw random numbers."""
-        return frozenset(name for name in self._trace.ops if trace.is_random(self._trace.nodes[name]))
 
 
 def capture(
