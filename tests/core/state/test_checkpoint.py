@@ -18,6 +18,7 @@ from shoal.core.state.checkpoint import (
     DamagedError,
     ShardInfo,
     commit,
+    damages,
     find,
     latest,
     offers,
@@ -55,7 +56,7 @@ def save(folder: Path, step: int, peers: Sequence[str] = PEERS) -> Path:
 def assert_whole(folder: Path, step: int, *, notes: Sequence[str] = ()) -> None:
     found = latest(folder, peers=PEERS)
     assert found is not None and found.step == step
-    assert len(found.notes) == len(notes) and all(word in note for word, note in zip(notes, found.notes, strict=True))
+    assert all(word in note for word, note in zip(notes, damages(folder, after=step), strict=True))
     for peer in PEERS:
         shard = read_shard(found, peer)
         expected = tensors_of(step, peer)
@@ -92,7 +93,7 @@ def test_without_a_manifest_there_is_no_checkpoint(tmp_path: Path, shards: int) 
         write_shard(tmp_path, 6, peer, tensors_of(6, peer), {}, {})
     assert latest(tmp_path, peers=PEERS) is None
     save(tmp_path, 5)
-    assert_whole(tmp_path, 5, notes=["unfinished"] if shards else [])
+    assert_whole(tmp_path, 5)
 
 
 class PowerCut(Exception):
@@ -126,7 +127,7 @@ def test_power_may_fail_at_any_system_call(tmp_path: Path, monkeypatch: pytest.M
             found = latest(tmp_path, peers=PEERS)
             assert found is not None
             stages.append(found.step)
-            assert_whole(tmp_path, found.step, notes=["unfinished"] if found.step == 5 else [])
+            assert_whole(tmp_path, found.step)
         else:
             break
     monkeypatch.undo()
@@ -188,14 +189,13 @@ def test_if_all_are_damaged_it_says_why(tmp_path: Path) -> None:
     """Starting from scratch without a word would lose the run."""
     for step in (5, 6):
         (save(tmp_path, step) / "a.safetensors").write_bytes(b"")
-    with pytest.raises(UserError, match=r"no checkpoint is whole: step-00000006: shard a.*step-00000005: shard a"):
-        latest(tmp_path, peers=PEERS)
+    assert latest(tmp_path, peers=PEERS) is None
+    assert [note[:22] for note in damages(tmp_path)] == ["step-00000006: shard a", "step-00000005: shard a"]
 
 
 def test_a_checkpoint_of_other_peers_is_refused(tmp_path: Path) -> None:
     save(tmp_path, 5)
-    with pytest.raises(UserError, match="was written by a, b/1, c; this run has a, d"):
-        latest(tmp_path, peers=["d", "a"])
+    assert latest(tmp_path, peers=["d", "a"]) is None
     with pytest.raises(UserError, match="no shard of d"):
         read_shard(find(tmp_path, 5), "d")
 
@@ -214,7 +214,7 @@ def test_saving_a_step_again_withdraws_the_old_checkpoint_first(tmp_path: Path) 
     save(tmp_path, 4)
     save(tmp_path, 5)
     write_shard(tmp_path, 5, "a", tensors_of(50, "a"), {}, {})
-    assert_whole(tmp_path, 4, notes=["unfinished"])
+    assert_whole(tmp_path, 4)
     save(tmp_path, 5)
     assert_whole(tmp_path, 5)
 

@@ -19,7 +19,6 @@ import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from io import BufferedReader
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -59,13 +58,12 @@ class ShardInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Found:
-    """A committed checkpoint. `notes` says why newer ones were passed over; `meta` is what `commit` was given."""
+    """A committed checkpoint. `meta` is what `commit` was given."""
 
     path: Path
     step: int
     shards: Mapping[Peer, ShardInfo]
     meta: Mapping[str, Any]
-    notes: tuple[str, ...] = ()
 
     @property
     def is_resumable(self) -> bool:
@@ -206,36 +204,16 @@ def commit(folder: Path, step: int, infos: Sequence[ShardInfo], meta: Mapping[st
 def latest(folder: Path, *, peers: Sequence[Peer]) -> Found | None:
     """The newest intact checkpoint in `folder`: every shard has the size and digest that the manifest lists.
 
-    Unfinished checkpoints count as absent, damaged ones are passed over with a note.
+    Unfinished and damaged checkpoints are passed over; `damages` says what is wrong with the latter.
 
     Returns:
-        None if no checkpoint was ever committed.
-
-    Raises:
-        UserError: all committed checkpoints are damaged, or other peers wrote the newest intact one.
+        None if there is none, or if others than `peers` wrote it.
     """
-    notes: list[str] = []
-    for step in reversed(_steps(folder)):
-        path = step_folder(folder, step)
-        if not (path / MANIFEST).is_file():
-            notes.append(f"{path.name}: unfinished, it has no manifest")
-            continue
-        try:
+    for step in reversed(committed(folder)):
+        with suppress(DamagedError):
             found = find(folder, step)
             _verify_shards(found)
-        except DamagedError as error:
-            notes.append(f"{path.name}: {error.problem}")
-            continue
-        if sorted(found.shards) != sorted(peers):
-            theirs, ours = ", ".join(sorted(found.shards)), ", ".join(sorted(peers))
-            raise UserError(
-                f"checkpoint {path.name} was written by {theirs}; this run has {ours}",
-                file=str(path),
-                hint="resume on the same devices",
-            )
-        return Found(path=path, step=step, shards=found.shards, meta=found.meta, notes=tuple(notes))
-    if committed(folder):
-        raise DamagedError("no checkpoint is whole: " + "; ".join(notes), file=str(folder), hint="start a new run")
+            return found if sorted(found.shards) == sorted(peers) else None
     return None
 
 
@@ -448,29 +426,22 @@ def _steps(folder: Path) -> list[int]:
 
 def _verify_shards(found: Found, *, only: Collection[Peer] | None = None) -> None:
     for info in found.shards.values():
-        if only is not None and info.peer not in only:
-            continue
-        with _open_shard(found, info) as stream:
-            sha256 = hashlib.file_digest(stream, "sha256").hexdigest()
-            _check(found, info, stream.tell(), sha256)
+        if only is None or info.peer in only:
+            _verify_shard(found.path / info.file, info)
 
 
-def _open_shard(found: Found, info: ShardInfo) -> BufferedReader:
-    file = found.path / info.file
+def _verify_shard(file: Path, info: ShardInfo) -> None:
     try:
-        return file.open("rb")
+        stream = file.open("rb")
     except OSError as error:
         raise DamagedError(f"shard {info.file} cannot be read ({type(error).__name__})", file=str(file)) from error
-
-
-def _check(found: Found, info: ShardInfo, nbytes: int, sha256: str) -> None:
+    with stream:
+        sha256 = hashlib.file_digest(stream, "sha256").hexdigest()
+        nbytes = stream.tell()
     if nbytes != info.nbytes:
-        why = f"has {nbytes} bytes instead of {info.nbytes}"
-    elif sha256 != info.sha256:
-        why = "has another digest"
-    else:
-        return
-    raise DamagedError(f"shard {info.file} {why}", file=str(found.path / info.file))
+        raise DamagedError(f"shard {info.file} has {nbytes} bytes instead of {info.nbytes}", file=str(file))
+    if sha256 != info.sha256:
+        raise DamagedError(f"shard {info.file} has another digest", file=str(file))
 
 
 def _digest(file: Path) -> str:
