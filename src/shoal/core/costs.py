@@ -328,16 +328,11 @@ def _tables_of_at_least(largest: int, model: nn.Module, batch: tuple[Tensor, ...
         ):
             check_tables({name: table.num_embeddings}, largest)
 
-    hooks = [
-        module.register_forward_pre_hook(partial(check, name))
-        for name, module in model.named_modules()
-        if isinstance(module, nn.Embedding) and module.num_embeddings <= largest
-    ]
-    try:
+    with ExitStack() as hooks:
+        for name, module in model.named_modules():
+            if isinstance(module, nn.Embedding) and module.num_embeddings <= largest:
+                hooks.enter_context(module.register_forward_pre_hook(partial(check, name)))
         yield
-    finally:
-        for hook in hooks:
-            hook.remove()
 
 
 def _nbytes(x: Tensor) -> int:

@@ -120,11 +120,8 @@ class Disk(Place):
                 with torch.no_grad():
                     parameter.data = self.keep(parameter.data)
 
-        hook = register_module_parameter_registration_hook(offload)
-        try:
+        with register_module_parameter_registration_hook(offload):
             yield
-        finally:
-            hook.remove()
 
 
 class Host(Place):

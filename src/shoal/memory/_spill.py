@@ -40,12 +40,8 @@ def spilling(folder: Path, room: float) -> Iterator[None]:
                 evicting.active = True
                 parameter.data = file.copy_(parameter)
 
-    hook = register_module_parameter_registration_hook(spill)
-    try:
-        with evicting:
-            yield
-    finally:
-        hook.remove()
+    with register_module_parameter_registration_hook(spill), evicting:
+        yield
 
 
 def is_spilled(tensor: Tensor) -> bool:

@@ -12,8 +12,9 @@ arXiv 2411.12780.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -117,19 +118,12 @@ def attach(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], after: Seque
             )
     _untie(model, after)
     seen: dict[str, Any] = {}
-    paths = dict.fromkeys(("", *after))
-    hooks = [
-        known[path].register_forward_hook(lambda _, __, given, path=path: seen.__setitem__(path, given))
-        for path in paths
-    ]
-    training = model.training
-    try:
-        with torch.no_grad():
-            loss(model.eval(), batch)
-    finally:
-        model.train(training)
-        for hook in hooks:
-            hook.remove()
+    with ExitStack() as stack, torch.no_grad():
+        for path in dict.fromkeys(("", *after)):
+            hook = known[path].register_forward_hook(lambda _, __, given, path=path: seen.__setitem__(path, given))
+            stack.enter_context(hook)
+        stack.callback(model.train, model.training)
+        loss(model.eval(), batch)
     output = logits_of(seen[""])
     heads = [make(_first_tensor(seen[path], path), output) for path in after]
     model.add_module(HEADS, Heads(heads, after))
@@ -161,32 +155,18 @@ class LocalLoss:
         found: list[End] = []
         heads: Any = getattr(model, HEADS)
 
-        def end(head: nn.Module, path: str, given: Any) -> Any:
+        def end(head: nn.Module, path: str, module: nn.Module, args: Any, given: Any) -> Any:
             value = _first_tensor(given, path)
             own, weight = self._loss(_HeadOutput(model, head(value)), batch)  # type: ignore[arg-type]
             handed = _detached(given)
             found.append((own, weight, _first_tensor(handed, path)))
             return handed
 
-        with _hooked(model, heads, end):
+        with ExitStack() as hooks:
+            for head, path in zip(heads, heads.after, strict=True):
+                hooks.enter_context(model.get_submodule(path).register_forward_hook(partial(end, head, path)))
             total, weight = self._loss(model, batch)
         return total, weight, found
-
-
-@contextmanager
-def _hooked(model: nn.Module, heads: Any, end: Callable[[nn.Module, str, Any], Any]) -> Iterator[None]:
-    """Temporarily pass each part's output through `end`."""
-    hooks = [
-        model.get_submodule(path).register_forward_hook(
-            lambda _, __, given, head=head, path=path: end(head, path, given)
-        )
-        for head, path in zip(heads, heads.after, strict=True)
-    ]
-    try:
-        yield
-    finally:
-        for hook in hooks:
-            hook.remove()
 
 
 class _HeadOutput:

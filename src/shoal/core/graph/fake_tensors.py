@@ -53,11 +53,8 @@ def only_small() -> Iterator[None]:
             if total > LARGE_BYTES:
                 raise TooLarge
 
-    hook = register_module_parameter_registration_hook(count)
-    try:
+    with register_module_parameter_registration_hook(count):
         yield
-    finally:
-        hook.remove()
 
 
 class Uninitialised(TorchFunctionMode):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -40,12 +40,10 @@ def recording(model: nn.Module, notes: Mapping[int, Note]) -> Iterator[None]:
         notes: ``id`` of a weight → where its factors go.
     """
     layers = [layer for layer in linear_layers(model) if id(layer.weight) in notes] if notes else []
-    hooks = [layer.register_forward_hook(partial(_record, notes[id(layer.weight)]), prepend=True) for layer in layers]
-    try:
+    with ExitStack() as hooks:
+        for layer in layers:
+            hooks.enter_context(layer.register_forward_hook(partial(_record, notes[id(layer.weight)]), prepend=True))
         yield
-    finally:
-        for hook in hooks:
-            hook.remove()
 
 
 def _record(note: Note, layer: nn.Module, args: tuple[Tensor, ...], output: Tensor) -> Tensor | None:
@@ -70,16 +68,13 @@ def linear_maps(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], op: str
             calls[id(layer.weight)] += 1
             rows[id(layer.weight)] += output.numel() // max(1, output.shape[-1])
 
-    hooks = [layer.register_forward_hook(count) for layer in linear_layers(model) if layer.weight.requires_grad]
     fake = fake_tensors.has_fake_parameters(model)
-    state = torch.get_rng_state()
-    try:
+    with ExitStack() as hooks, torch.random.fork_rng(devices=[]):
+        for layer in linear_layers(model):
+            if layer.weight.requires_grad:
+                hooks.enter_context(layer.register_forward_hook(count))
         with fake_tensors.mode_of(model), nullcontext() if fake else unchanged(model):
-            uses = _uses(total_and_weight(loss, model, fake_tensors.like(batch, model) if fake else batch)[0])
-    finally:
-        torch.set_rng_state(state)
-        for hook in hooks:
-            hook.remove()
+            uses = _uses(total_and_weight(loss, model, fake_tensors.like(batch, model))[0])
     return [
         LinearMap(
             op=op,
