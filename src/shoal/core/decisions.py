@@ -190,9 +190,14 @@ def unpack_object(world: World, message: Message) -> dict[str, Any]:
     """
     if not world.numeric:
         return json.loads(message.body.codec)
+    return _object_in(message, lambda packed: zlib.decompressobj().decompress(packed, LARGEST_OBJECT_BYTES))
+
+
+def _object_in(message: Message, decode: Callable[[bytes], bytes] = bytes) -> dict[str, Any]:
+    """The JSON object in the only tensor of `message`."""
     try:
-        (packed,) = message.body.tensors
-        value = json.loads(zlib.decompressobj().decompress(packed.cpu().numpy().tobytes(), LARGEST_OBJECT_BYTES))
+        (raw,) = message.body.tensors
+        value = json.loads(decode(raw.cpu().numpy().tobytes()))
     except (ValueError, TypeError, zlib.error) as error:
         raise BadMessage(message.source, message.tag.step, f"{message.tag.kind}: not readable") from error
     if not isinstance(value, dict):
@@ -236,11 +241,4 @@ def read[SaidT: Said](message: Message, like: SaidT, *, ragged: bool = False) ->
         got = message.body.tensors
         expected = like.new_empty(*like.shape[:-1], *got[0].shape[-1:]) if ragged and got else like
         return cast(SaidT, message.one(expected, finite=False).to(like.device))
-    try:
-        (raw,) = message.body.tensors
-        value = json.loads(raw.cpu().numpy().tobytes())
-    except (ValueError, TypeError) as error:
-        raise BadMessage(message.source, message.tag.step, f"{message.tag.kind}: not readable") from error
-    if not isinstance(value, dict):
-        raise BadMessage(message.source, message.tag.step, f"{message.tag.kind}: not an object")
-    return cast(SaidT, value)
+    return cast(SaidT, _object_in(message))

@@ -203,7 +203,7 @@ def capture(job: Job, loaded: LoadedJob) -> Graph:
     key = _graph_key(job, loaded, prefer := _preference(job))
     if key not in _captured:
         how = {"autocast": job.run.precision in AUTOCAST, "in_a_row": job.plan.layers, "prefer": prefer}
-        graph = graph_of(loaded.model, loaded.loss, _trial_batch(job, loaded), most_flops=loaded.most_flops, **how)
+        graph = graph_of(loaded.model, loaded.loss, _trial_batch(loaded), most_flops=loaded.most_flops, **how)
         _captured.clear()
         _captured[key] = graph
     return _captured[key]
@@ -218,7 +218,7 @@ def capture_operators(job: Job, loaded: LoadedJob) -> Captured:
     if isinstance(planned, capturing.Captured):
         return planned
     if key not in _captured:
-        batch = fake_tensors.like(_trial_batch(job, loaded), loaded.model)
+        batch = fake_tensors.like(_trial_batch(loaded), loaded.model)
         autocast = job.run.precision in AUTOCAST
         graph = capturing.capture(loaded.model, loaded.loss, batch, autocast=autocast, in_a_row=job.plan.layers)
         _captured.clear()
@@ -256,10 +256,16 @@ def _graph_key(job: Job, loaded: LoadedJob, purpose: str) -> str:
     return json.dumps([*how, purpose, described], sort_keys=True)
 
 
-def _trial_batch(job: Job, loaded: LoadedJob) -> tuple[Tensor, ...]:
-    samples = loaded.corpus.train
-    batch = samples.batch([k % len(samples) for k in range(max(2, min(3, len(samples))))])
-    return tuple(t.to(DTYPES[job.run.precision]) if t.is_floating_point() else t for t in batch)
+def _trial_batch(loaded: LoadedJob) -> tuple[Tensor, ...]:
+    return sample_batch(loaded, max(2, min(3, len(loaded.corpus.train))))
+
+
+def sample_batch(loaded: LoadedJob, samples: int) -> tuple[Tensor, ...]:
+    """The first training samples, as a worker passes them to the model."""
+    train = loaded.corpus.train
+    dtype = DTYPES[loaded.task.job.run.precision]
+    batch = train.batch([k % len(train) for k in range(samples)])
+    return tuple(tensor.to(dtype) if tensor.is_floating_point() else tensor for tensor in batch)
 
 
 _shared: dict[int, data.Corpus | None] = {}  # by the `id` of a job inside `sharing_corpus`

@@ -17,6 +17,7 @@ from torch.nn import functional as F
 
 from shoal.errors import UserError
 from shoal.models import weight_files
+from shoal.models.quantize import level_pairs
 from shoal.models.weight_files import Computed, Source
 
 Sources = dict[str, Source]
@@ -131,7 +132,7 @@ def _read_mxfp4(sources: Sources, settings: Settings, dtype: torch.dtype) -> Non
 
 def _mxfp4(shape: torch.Size, blocks: Tensor, exponents: Tensor) -> Tensor:
     result = torch.empty(shape, dtype=torch.bfloat16)
-    pairs = _pairs(torch.tensor(_E2M1)).flip(1)
+    pairs = level_pairs(torch.tensor(_E2M1)).flip(1)
     for target, codes, exponent in zip(result, blocks, exponents, strict=True):
         values = F.embedding(codes.int(), pairs).flatten(-2) * _powers_of_two(exponent)[..., None]
         target.copy_(values.flatten(1).T)
@@ -164,7 +165,7 @@ def _four_bits(
     """With `nested` scales and levels, `scales` are 8-bit codes themselves."""
     if nested:
         scales = _scaled(nested[1][scales.int()], nested[0], state["nested_blocksize"]) + state["nested_offset"]
-    fractions = F.embedding(codes.view(-1).view(torch.uint8).int(), _pairs(levels)).view(-1)
+    fractions = F.embedding(codes.view(-1).view(torch.uint8).int(), level_pairs(levels)).view(-1)
     shape = torch.Size(state["shape"])
     return _scaled(fractions, scales, state["blocksize"])[: shape.numel()].view(shape).to(dtype)
 
@@ -176,12 +177,6 @@ def _eight_bits(dtype: torch.dtype, codes: Tensor, largest: Tensor) -> Tensor:
 def _scaled(fractions: Tensor, scales: Tensor, block: int) -> Tensor:
     padded = F.pad(fractions, (0, -len(fractions) % block))
     return padded.view(-1, block).mul_(scales[:, None]).view(-1)[: len(fractions)]
-
-
-def _pairs(levels: Tensor) -> Tensor:
-    """For each byte, the levels of its high and its low four bits."""
-    byte = torch.arange(256)
-    return levels[torch.stack([byte >> 4, byte & 15], 1)]
 
 
 def _powers_of_two(exponents: Tensor) -> Tensor:

@@ -61,8 +61,13 @@ def quantize(weight: Tensor, kind: str) -> tuple[Tensor, Tensor]:
 
 def nf4_levels() -> Tensor:
     """The two values that each byte of nf4 codes stands for, [256, 2]."""
+    return level_pairs(torch.tensor(_NF4))
+
+
+def level_pairs(levels: Tensor) -> Tensor:
+    """For each byte, the levels of its high and its low four bits."""
     byte = torch.arange(256)
-    return torch.tensor(_NF4)[torch.stack([byte >> 4, byte & 15], 1)]
+    return levels[torch.stack([byte >> 4, byte & 15], 1)]
 
 
 def dequantize(

@@ -128,7 +128,7 @@ class Computed:
 
 
 Source = Stored | Computed | Tensor
-"""A tensor from files, or a tensor or placeholder in memory: files from before PyTorch 1.6 must be read whole."""
+"""A tensor from files, or a tensor or placeholder in memory."""
 
 
 def read(source: Source, dtype: torch.dtype | None = None) -> Tensor:

@@ -84,11 +84,12 @@ class AccumOptimizer(torch.optim.Optimizer):
         AccumOptions(betas=(betas[0], betas[1]), eps=eps, window=window)  # raises ValueError, like torch's optimizers
         defaults = {"lr": lr, "betas": tuple(betas), "eps": eps, "weight_decay": weight_decay, "window": window}
         super().__init__(params, defaults)
-        self._validated = _no_counters()
+        self._validated = WeakValueDictionary[int, Tensor]()
+        """By identity, the step counters of states that were created or validated here."""
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)
-        self._validated = _no_counters()
+        self._validated = WeakValueDictionary[int, Tensor]()
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
@@ -164,11 +165,6 @@ class AccumOptimizer(torch.optim.Optimizer):
         for group, saved in zip(self.param_groups, state_dict["param_groups"], strict=False):
             for p, index in zip(group["params"], saved["params"], strict=False):
                 yield p, group["window"], state_dict["state"].get(index, {})
-
-
-def _no_counters() -> WeakValueDictionary[int, Tensor]:
-    """An empty weak map, by identity, for the step counters of states created or validated here."""
-    return WeakValueDictionary()
 
 
 def _chunks(p: Tensor, *others: Tensor) -> Iterator[tuple[Tensor, ...]]:

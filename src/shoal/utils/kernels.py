@@ -181,7 +181,7 @@ def peft_without_bitsandbytes() -> Iterator[None]:
     finally:
         del sys.modules["bitsandbytes"]
         for check in (import_utils.is_bnb_available, import_utils.is_bnb_4bit_available):
-            getattr(check, "cache_clear", lambda: None)()  # the user's own code may need it later
+            check.cache_clear()  # the user's own code may need it later
 
 
 def dequantize_nf4(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:

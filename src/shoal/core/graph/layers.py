@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import nn
 
-from shoal.core.graph.opgraph import Layer, Op, grouped
+from shoal.core.graph.opgraph import Layer, Op, Value, grouped
 
 LOSS = "loss"
 
@@ -51,7 +51,7 @@ def split_layers(
         else:
             runs.append((name, [op]))
     runs = _join(runs, together)
-    return grouped(_named(runs), ops)
+    return grouped([(name or _busiest(members).name, members) for name, members in runs], ops)
 
 
 def _open(path: str, module: nn.Module, paths: list[str], *, root: bool = False) -> None:
@@ -104,15 +104,8 @@ def _join(runs: list[tuple[str, list[Op]]], together: Sequence[tuple[str, str]])
     return out
 
 
-def _named(runs: Sequence[tuple[str, list[Op]]]) -> list[tuple[str, list[Op]]]:
-    """Unique names: a module that is called twice is two layers, and nameless runs are called after an operator."""
-    times: dict[str, int] = {}
-    out = []
-    for name, ops in runs:
-        name = name or max(ops, key=lambda op: op.forward_flops).name
-        times[name] = times.get(name, 0) + 1
-        out.append((name if times[name] == 1 else f"{name} ({times[name]})", ops))
-    return out
+def _busiest(ops: Sequence[Op]) -> Op:
+    return max(ops, key=lambda op: op.forward_flops)
 
 
 def held_by(parameters: Sequence[nn.Parameter]) -> dict[str, Any]:
@@ -124,3 +117,11 @@ def held_by(parameters: Sequence[nn.Parameter]) -> dict[str, Any]:
         "trainable_numel": sum(p.numel() for p in trained),
         "largest_bytes": max((p.nbytes for p in trained), default=0),
     }
+
+
+def variable_of(name: str, p: nn.Parameter) -> Op:
+    """The operator that stands for a parameter that several others use."""
+    dtype = str(p.dtype).removeprefix("torch.")
+    value = Value(per_sample=0.0, fixed=float(p.numel()), dtype=dtype, gradient=p.requires_grad, per_step=True)
+    module = name.rpartition(".")[0]
+    return Op(name=name, kind="variable", module=module, value=value, parameters=(name,), **held_by([p]))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from functools import cached_property
@@ -371,6 +372,8 @@ def group(ops: Iterable[Op], name: str) -> Layer:
 def grouped(runs: Sequence[tuple[str, Sequence[Op]]], ops: Iterable[Op]) -> tuple[Layer, ...]:
     """One layer for each named run of operators. A variable goes into the layer of its first user.
 
+    Runs of the same name, such as two calls of a module, are numbered from the second on.
+
     Args:
         ops: all operators of the graph, including its variables.
     """
@@ -383,6 +386,10 @@ def grouped(runs: Sequence[tuple[str, Sequence[Op]]], ops: Iterable[Op]) -> tupl
     for op in ops:
         if op.kind == "variable":
             variables.setdefault(first[op.name], []).append(op)
-    return tuple(
-        group([*(v for op in members for v in variables.get(op.name, ())), *members], name) for name, members in runs
-    )
+    times = Counter[str]()
+    layers = []
+    for name, members in runs:
+        times[name] += 1
+        first_used = [variable for op in members for variable in variables.get(op.name, ())]
+        layers.append(group([*first_used, *members], name if times[name] == 1 else f"{name} ({times[name]})"))
+    return tuple(layers)

@@ -24,7 +24,7 @@ from shoal.core import loading
 from shoal.core.assembly import LoadedJob
 from shoal.core.graph import fake_tensors
 from shoal.core.graph.modules.recomputing import checkpointed, recomputing
-from shoal.core.own_models.stand_ins import batch_specs, is_own, made_up_batch, sample_batch, stand_in, trial
+from shoal.core.own_models.stand_ins import batch_specs, is_own, made_up_batch, stand_in, trial
 from shoal.job import Job
 from shoal.utils.imports import resolve
 from shoal.utils.randomness import other_generator_states
@@ -93,7 +93,7 @@ def _plain_outcome(loaded: LoadedJob) -> tuple[tuple[Tensor, ...], _Outcome]:
     with suppress(Exception):
         batch = made_up_batch(batch_specs(loaded, 2)[0])
         return batch, _outcome(loaded, batch)
-    batch = sample_batch(loaded, 2)
+    batch = loading.sample_batch(loaded, 2)
     return batch, _outcome(loaded, batch)
 
 

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from shoal.core.assembly import LoadedJob
 from shoal.core.graph.modules.recomputing import own_statistics
+from shoal.core.loading import sample_batch
 from shoal.core.plan import TensorSpec
 from shoal.job import Job
 from shoal.utils.copies import deep_copy
@@ -71,15 +72,6 @@ def batch_specs(loaded: LoadedJob, samples: int) -> list[tuple[TensorSpec, ...]]
         return [full]
     shapes = [(spec.shape[0], *(TOKENS if size == length else size for size in spec.shape[1:])) for spec in full]
     return [tuple(TensorSpec(shape, spec.dtype) for shape, spec in zip(shapes, full, strict=True)), full]
-
-
-def sample_batch(loaded: LoadedJob, samples: int) -> tuple[Tensor, ...]:
-    """The first training samples, as a worker passes them to the model."""
-    train = loaded.corpus.train
-    is_double = loaded.task.job.run.precision == "float64"
-    dtype = torch.float64 if is_double else torch.float32
-    batch = train.batch([k % len(train) for k in range(samples)])
-    return tuple(tensor.to(dtype) if tensor.is_floating_point() else tensor for tensor in batch)
 
 
 def made_up_batch(specs: Sequence[TensorSpec]) -> tuple[Tensor, ...]:

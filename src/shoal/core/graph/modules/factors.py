@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from shoal.core.graph import fake_tensors
 from shoal.core.graph.loss import Loss, total_and_weight
 from shoal.core.graph.opgraph import LinearMap
+from shoal.models.compact import is_transposed
 from shoal.utils.copies import unchanged
 
 Note = Callable[[Tensor, Tensor], None]
@@ -25,11 +26,7 @@ Note = Callable[[Tensor, Tensor], None]
 
 def linear_layers(model: nn.Module) -> list[Any]:
     """The plain linear layers of `model`, including the transposed ones of GPT-2."""
-    return [module for module in model.modules() if type(module).forward is nn.Linear.forward or _is_transposed(module)]
-
-
-def _is_transposed(module: nn.Module) -> bool:
-    return type(module).__name__ == "Conv1D" and type(module).__module__.startswith("transformers.")
+    return [module for module in model.modules() if type(module).forward is nn.Linear.forward or is_transposed(module)]
 
 
 @contextmanager
@@ -50,7 +47,7 @@ def _record(note: Note, layer: nn.Module, args: tuple[Tensor, ...], output: Tens
     if not args or not output.requires_grad:
         return None
     x = args[0].detach()
-    output.register_hook((lambda g: note(g, x)) if _is_transposed(layer) else partial(note, x))
+    output.register_hook((lambda g: note(g, x)) if is_transposed(layer) else partial(note, x))
     return output.clone()  # it may be a view, which loses its hooks when it is written in place
 
 

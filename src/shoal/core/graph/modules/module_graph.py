@@ -14,7 +14,7 @@ from typing import Any
 
 from torch import nn
 
-from shoal.core.graph.layers import held_by
+from shoal.core.graph.layers import held_by, variable_of
 from shoal.core.graph.modules.boundaries import Traced
 from shoal.core.graph.modules.recording import Argument, Section
 from shoal.core.graph.opgraph import LinearMap, Op, OpGraph, Value, grouped, kind_of
@@ -56,7 +56,7 @@ def module_graph(traced: Traced, model: nn.Module) -> ModuleGraph:
     needs = _needs(intervals, model)
     shared = [name for name, users in Counter(name for names in needs for name in names).items() if users > 1]
     shapes = {name: tuple(parameters[name].shape) for name in shared}
-    ops = [_variable(name, parameters[name]) for name in shared]
+    ops = [variable_of(name, parameters[name]) for name in shared]
     runs = []
     taken = tuple[str, ...]()
     for k, interval in enumerate(intervals):
@@ -129,14 +129,6 @@ def _needs(intervals: Sequence[Interval], model: nn.Module) -> list[tuple[str, .
     names = {p: name for name, p in model.named_parameters()}
     inside = [[names[p] for path in each.modules for p in model.get_submodule(path).parameters()] for each in intervals]
     return [tuple(dict.fromkeys((*more, *each.parameters))) for each, more in zip(intervals, inside, strict=True)]
-
-
-def _variable(name: str, p: nn.Parameter) -> Op:
-    dtype = str(p.dtype).removeprefix("torch.")
-    value = Value(per_sample=0.0, fixed=float(p.numel()), dtype=dtype, gradient=p.requires_grad, per_step=True)
-    return Op(
-        name=name, kind="variable", module=name.rpartition(".")[0], value=value, parameters=(name,), **held_by([p])
-    )
 
 
 def _value(argument: Argument, samples: int) -> Value:

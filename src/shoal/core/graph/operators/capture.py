@@ -190,26 +190,9 @@ class _GraphMaker:
         t = self._trace
         used = {k for name in t.ops for n in t.prepared_for[name] if (k := t.batch.get(n)) is not None}
         out = [_placeholder(name, t) for name, k in t.batch.items() if k in used]
-        out += [self._variable(name) for name, users in self._users.items() if len(users) > 1]
+        shared = [name for name, users in self._users.items() if len(users) > 1]
+        out += [layers.variable_of(name, self._parameters[name]) for name in shared]
         return (*out, *(self._op(name) for name in t.nodes if name in t.ops))
-
-    def _variable(self, name: str) -> Op:
-        p = self._parameters[name]
-        value = Value(
-            per_sample=0.0,
-            fixed=float(p.numel()),
-            dtype=str(p.dtype).removeprefix("torch."),
-            gradient=p.requires_grad,
-            per_step=True,
-        )
-        return Op(
-            name=name,
-            kind="variable",
-            module=name.rpartition(".")[0],
-            value=value,
-            parameters=(name,),
-            **layers.held_by([p]),
-        )
 
     def _op(self, name: str) -> Op:
         t = self._trace

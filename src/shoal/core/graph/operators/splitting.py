@@ -148,6 +148,10 @@ class _Run:
     part: tuple[str, int] | None = None
     cut: bool = False
 
+    @property
+    def name(self) -> str:
+        return self.whole if self.part is None else "{}/{}".format(*self.part)
+
 
 class _Splitter:
     def __init__(self, graph: OpGraph, splits: Splits) -> None:
@@ -177,7 +181,7 @@ class _Splitter:
         by_name = {name: self._with_parameters(op, variables) for name, op in self._new_ops.items()}
         batch = [op for op in by_name.values() if op.kind == "placeholder"]
         ops = (*batch, *variables.values(), *(by_name[name] for run in runs for name in run.ops))
-        layers = grouped([(name, [by_name[op] for op in run.ops]) for name, run in _named(runs)], ops)
+        layers = grouped([(run.name, [by_name[op] for op in run.ops]) for run in runs], ops)
         layers = tuple(
             replace(layer, whole=run.whole if run.cut else "", part=run.part)
             for layer, run in zip(layers, runs, strict=True)
@@ -311,17 +315,6 @@ def held(parameters: Iterable[Shared]) -> dict[str, Any]:
         "trainable_numel": sum(numel for numel, _, trained in sizes if trained),
         "largest_bytes": max((nbytes for _, nbytes, trained in sizes if trained), default=0),
     }
-
-
-def _named(runs: Sequence[_Run]) -> list[tuple[str, _Run]]:
-    """Unique names: pieces of one layer are numbered from the second on."""
-    times = Counter[str]()
-    out = []
-    for run in runs:
-        name = run.whole if run.part is None else "{}/{}".format(*run.part)
-        times[name] += 1
-        out.append((name if times[name] == 1 else f"{name} ({times[name]})", run))
-    return out
 
 
 def _size(value: Value) -> float:
