@@ -276,7 +276,7 @@ def test_the_newest_whole_one_is_never_deleted(tmp_path: Path, keep: int, harm: 
             path.write_bytes(data[:-1] if harm == "cut" else data[:-1] + bytes([data[-1] ^ 1]))
     prune(tmp_path, keep)
     assert 3 in steps_in(tmp_path) and 1 not in steps_in(tmp_path)
-    assert_whole(tmp_path, 3, notes=["", ""])
+    assert_whole(tmp_path, 3, notes=[] if harm == "no manifest" else ["", ""])
 
 
 @pytest.mark.parametrize(("keep", "left"), [(1, [4, 5]), (3, [3, 4, 5])])
