@@ -1,13 +1,13 @@
 """Readers of record files, selected by file extension.
 
-A reader takes a document and the fields to read (None for all) and streams the records, so files may be of any size.
+A reader takes a document and streams its records, so files may be of any size.
 It gives an `UndecodableError` in place of a record that is not text in the file's encoding. Other invalid input raises
 a `UserError` that names the file and line.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,7 @@ from shoal.data.formats import columnar, json_values, separated, workbook
 
 Record = dict[str, Any]
 Entry = Record | UndecodableError
-Reader = Callable[[Document, Collection[str] | None], Iterator[Entry]]
+Reader = Callable[[Document], Iterator[Entry]]
 
 TEXTUAL: dict[str, Reader] = {
     ".jsonl": json_values.read,
@@ -41,6 +41,13 @@ def reader(path: Path) -> Reader | None:
     return TEXTUAL.get(plain_name(path).suffix.lower()) or BINARY.get(path.suffix.lower())
 
 
+def entries_in(document: Document) -> Iterator[Entry]:
+    """The records of a document whose name has a `reader`."""
+    read = reader(document.path)
+    assert read is not None, f"{document.path} is not a record file"
+    return read(document)
+
+
 def document_in(path: Path, encoding: str | None, *, hashed: bool = True) -> Document:
     """The document that a reader takes. A binary one is only read here if it is to be `hashed`.
 
@@ -59,6 +66,3 @@ def is_metadata(path: Path) -> bool:
     """Whether `path` is a metadata or cache file of the `datasets` library, or the lock file of an open workbook."""
     names = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")
     return path.name in names or path.name.startswith(("cache-", "~$"))
-
-
-__all__ = ["BINARY", "TEXTUAL", "Entry", "Reader", "Record", "document_in", "is_metadata", "reader"]

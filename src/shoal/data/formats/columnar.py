@@ -24,12 +24,12 @@ _BUFFER_BYTES = 1 << 20
 Entries = Iterator[dict[str, Any] | UndecodableError]
 
 
-def read_parquet(document: Document, fields: Collection[str] | None = None) -> Entries:
-    return entries_of(_parquet_batches(document, fields), document.path.name)
+def read_parquet(document: Document) -> Entries:
+    return entries_of(_parquet_batches(document), document.path.name)
 
 
-def read_arrow(document: Document, fields: Collection[str] | None = None) -> Entries:
-    return entries_of(_arrow_batches(document, fields), document.path.name)
+def read_arrow(document: Document) -> Entries:
+    return entries_of(_arrow_batches(document), document.path.name)
 
 
 def entries_of(batches: Iterable[tuple[Any, Any]], name: str, number: int = 1) -> Entries:
@@ -68,13 +68,13 @@ def parquet_file(path: Path) -> Iterator[Any]:
             yield file
 
 
-def _parquet_batches(document: Document, fields: Collection[str] | None) -> Iterator[tuple[Any, Any]]:
+def _parquet_batches(document: Document) -> Iterator[tuple[Any, Any]]:
     """The file's schema with each batch."""
     size = document.path.stat().st_size
     unpacked_bytes = 0
     with parquet_file(document.path) as file:
         schema = file.schema_arrow
-        for batch in batches_of(file, range(file.num_row_groups), fields):
+        for batch in batches_of(file, range(file.num_row_groups), None):
             unpacked_bytes += batch.nbytes
             compressed.check_growth(document.path.name, size, unpacked_bytes)
             yield schema, batch
@@ -117,16 +117,15 @@ def _rows_within_limit(row_bytes: int) -> int:
     return max(1, min(ROWS, BATCH_BYTES // max(1, row_bytes)))
 
 
-def _arrow_batches(document: Document, fields: Collection[str] | None) -> Iterator[tuple[Any, Any]]:
+def _arrow_batches(document: Document) -> Iterator[tuple[Any, Any]]:
     """As `_parquet_batches`. The file is mapped, so only the values that become Python's take memory."""
     import pyarrow
 
     with pyarrow.memory_map(str(document.path)) as file:
         for batch in _batches(pyarrow, file):
-            wanted = batch.select([name for name in batch.schema.names if fields is None or name in fields])
-            rows = _rows_within_limit(wanted.nbytes)
+            rows = _rows_within_limit(batch.nbytes)
             for start in range(0, batch.num_rows, rows):
-                yield batch.schema, wanted.slice(start, rows)
+                yield batch.schema, batch.slice(start, rows)
 
 
 def class_names(path: Path, field: str) -> list[str] | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import chain, islice
 from typing import Any, TextIO
@@ -34,7 +34,7 @@ type _Value = tuple[int, Any, bool]
 """The first line of a JSON value, the value, and whether it may have invalid bytes or halves of characters."""
 
 
-def read(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any] | UndecodableError]:
+def read(document: Document) -> Iterator[dict[str, Any] | UndecodableError]:
     name = document.path.name
     with decoding.opened(document.path, document.encoding, decoding.DEFERRED) as file:
         head = file.read(CHUNK)

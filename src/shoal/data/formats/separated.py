@@ -8,7 +8,7 @@ from __future__ import annotations
 import csv
 import io
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import chain, islice
 
 from shoal.data.decoding import DEFERRED, UndecodableError, fault_in, opened
@@ -23,7 +23,7 @@ _NONE = "\x1f"
 """The separator of single-column files."""
 
 
-def read(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, str] | UndecodableError]:
+def read(document: Document) -> Iterator[dict[str, str] | UndecodableError]:
     csv.field_size_limit(json_values.MOST)
     name = document.path.name
     separator = separator_of(document)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime
 import warnings
 import zipfile
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from itertools import chain, islice
 from typing import Any
@@ -24,7 +24,7 @@ _TITLE_ROWS = 20
 """Rows with a single cell that may stand above the header."""
 
 
-def read(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any] | UndecodableError]:
+def read(document: Document) -> Iterator[dict[str, Any] | UndecodableError]:
     name = document.path.name
     try:
         import openpyxl

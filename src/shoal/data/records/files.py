@@ -8,7 +8,7 @@ from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -45,11 +45,10 @@ class RecordFile:
     validation: bool
     first: Sequence[formats.Record]
     document: Document
-    reader: formats.Reader
     count_losses: Callable[[], None] = lambda: None
 
     def __iter__(self) -> Iterator[tuple[Place, formats.Record]]:
-        for number, record in enumerate(self.reader(self.document, None), 1):
+        for number, record in enumerate(formats.entries_in(self.document), 1):
             if isinstance(record, UndecodableError):
                 self.count_losses()
             else:
@@ -73,7 +72,7 @@ def _open_split(splits: Splits, encoding: str | None, accounting: Accounting, *,
 
     def open_document(path: Path) -> Document:
         document = formats.document_in(path, encoding)
-        entries = _reader(path)(document, None) if document.size else ()
+        entries = formats.entries_in(document) if document.size else ()
         firsts[path] = first_of(entries)
         return document
 
@@ -81,7 +80,7 @@ def _open_split(splits: Splits, encoding: str | None, accounting: Accounting, *,
     def count_losses() -> None:
         """Read the split once more. That is only needed if a record is undecodable."""
         for document in found:
-            for number, entry in enumerate(_reader(document.path)(document, None), 1):
+            for number, entry in enumerate(formats.entries_in(document), 1):
                 losses.records += 1
                 if isinstance(entry, UndecodableError):
                     losses.drop_record(Place(splits.name(document.path), number), entry)
@@ -94,21 +93,16 @@ def _open_split(splits: Splits, encoding: str | None, accounting: Accounting, *,
     made = list[RecordFile]()
     for document in found:
         name = splits.name(document.path)
-        reader = _reader(document.path)
         if first := firsts[document.path]:
-            file = partial(RecordFile, name=name, validation=validation, first=first, document=document)
-            made.append(file(reader=reader, count_losses=count_losses))
+            file = RecordFile(
+                name=name, validation=validation, first=first, document=document, count_losses=count_losses
+            )
+            made.append(file)
         else:
-            if any(reader(document, None)):
+            if any(formats.entries_in(document)):
                 count_losses()
             accounting.skip(name, "no records")
     return made
-
-
-def _reader(path: Path) -> formats.Reader:
-    reader = formats.reader(path)
-    assert reader is not None
-    return reader
 
 
 def first_of(entries: Iterable[formats.Entry]) -> list[formats.Record]:

@@ -88,9 +88,7 @@ def _fields(entries: Iterable[Entry], path: Path, reading: Reading) -> list[str]
 
 
 def _entries(path: Path, reading: Reading) -> Iterator[Entry]:
-    reader = formats.reader(path)
-    assert reader is not None, f"{path} was accepted"
-    return reader(formats.document_in(path, reading.encoding, hashed=False), None)
+    return formats.entries_in(formats.document_in(path, reading.encoding, hashed=False))
 
 
 def _contents(path: Path, reading: Reading) -> Iterator[Content]:

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from shoal.data import formats
 from shoal.data.accounting import Place, is_empty
 from shoal.data.content import REASONING, is_flat_list, plain, text_or_json
 from shoal.data.formats import separated
@@ -106,7 +107,7 @@ def entries(request: Request) -> Iterator[Entry]:
         form, answer_field = fields.prompt_fields(file.first, file.name, request.fields)
         columns = dict.fromkeys(name for record in file.first for name in record)
         numbers = NumberColumns()
-        is_csv = file.reader is separated.read
+        is_csv = formats.reader(file.document.path) is separated.read
         if is_csv:
             numbers.scan(file, request.accounting, texts=form, answer=answer_field)
         source = _Source(form=form, answer=answer_field, numbers=numbers, is_csv=is_csv)
