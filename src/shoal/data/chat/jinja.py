@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import inspect
 import json
 import re
 from collections.abc import Collection, Mapping, Sequence
@@ -104,9 +103,8 @@ class Jinja(Template):
     def parser(self, prompt: str, tools: Tools | None = ()) -> ReplyParser:
         if self._response_template:
             create = self.tokenizer.transformers.get_response_parser  # type: ignore[attr-defined]
-            options = {"tools": list(tools)} if tools and "tools" in inspect.signature(create).parameters else {}
             with suppress(ValueError):  # it is written for another version of transformers
-                parser = create(prefix=prompt, **options)
+                parser = create(prefix=prompt, tools=list(tools) if tools else None)
                 return LibraryParser(parser, super().parser("", tools), reads_calls=tools is not None)
         return super().parser(prompt, tools)
 
@@ -122,10 +120,9 @@ class Jinja(Template):
     @cached_property
     def _response_template(self) -> Mapping[str, Any]:
         """The tokenizer's, if this is its own chat template."""
-        library = getattr(self.tokenizer, "transformers", None)
-        if self.source not in self.tokenizer.templates.values() or not hasattr(library, "get_response_parser"):
+        if self.source not in self.tokenizer.templates.values():
             return {}
-        return getattr(library, "response_template", None) or {}
+        return self.tokenizer.transformers.response_template or {}  # type: ignore[attr-defined]
 
     @cached_property
     def _thinking_switch(self) -> tuple[str, str] | None:

@@ -286,12 +286,9 @@ def _processor(folder: Path) -> Any:
         hint = "name an image model, or save its image processor into the folder with save_pretrained"
         raise UserError(f"it has no {PROCESSOR_FILE}", key="model.pretrained", hint=hint)
     try:
-        from transformers.models.auto import image_processing_auto as auto
+        from transformers.models.auto.image_processing_auto import AutoImageProcessor
 
-        pillow: dict[str, Any] = (
-            {"backend": "pil"} if hasattr(auto, "DEFAULT_TO_PIL_BACKEND_IMAGE_PROCESSORS") else {"use_fast": False}
-        )
-        return auto.AutoImageProcessor.from_pretrained(folder, local_files_only=True, trust_remote_code=False, **pillow)
+        return AutoImageProcessor.from_pretrained(folder, local_files_only=True, trust_remote_code=False, backend="pil")
     except (ImportError, OSError, ValueError) as error:
         problem = f"its image processor cannot be used ({' '.join(str(error).split())[:200]})"
         raise UserError(problem, key="model.pretrained", hint=install_command("hf")) from error

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
@@ -131,18 +131,11 @@ def _content(file: Path) -> Path | bytes:
     return cleaned or file
 
 
-@contextmanager
-def _without_bars() -> Iterator[None]:
+def _without_bars() -> AbstractContextManager[object]:
     """An upload takes no progress bar of Shoal's."""
     library = hub_requests.library()
-    if library.utils.are_progress_bars_disabled() or library.constants.HF_HUB_DISABLE_PROGRESS_BARS is not None:
-        yield
-        return
-    library.utils.disable_progress_bars()
-    try:
-        yield
-    finally:
-        library.utils.enable_progress_bars()
+    is_set_by_user = library.constants.HF_HUB_DISABLE_PROGRESS_BARS is not None
+    return nullcontext() if is_set_by_user else library.utils.disable_progress_bars()
 
 
 def _request[T](name: str, request: Callable[[], T]) -> T:
