@@ -80,12 +80,12 @@ def test_run_downloads_its_first_block_and_a_member_reads_the_same_tokens(hub, t
 
     number = index.blocks[7].shards[0]
     assert not corpus.store.has(number)
-    digest = corpus.store.digest(number)
+    expected = corpus.store.read(number).tolist()
     index.public().write(tmp_path / "friend.index")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "friend"))
     friend = load("friend.index", tmp_path)
     hub.requests.clear()
-    assert friend.store.digest(number) == digest
+    assert friend.store.read(number).tolist() == expected
     assert 1 <= len(hub.requests) <= 2 and all("/resolve/" in each for each in hub.requests)
 
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))

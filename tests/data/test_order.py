@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shoal.core.plan import split
-from shoal.data import order, share, step_samples
+from shoal.data import order, step_samples
 
 
 def reference_permutation(seed: int, epoch: int, samples: int) -> list[int]:
@@ -36,32 +35,12 @@ def test_steps_are_a_chain_of_permutations(seed: int, samples: int, size: int, s
     assert stream == list(islice(expected, len(stream)))
 
 
-def test_workers_cover_every_epoch_without_overlap() -> None:
-    """103 samples, 4 workers, 2 epochs."""
-    peers = [f"w{n}" for n in range(4)]
-    shares = split(8, peers)
-    seen = {peer: [] for peer in peers}
-    stream: list[int] = []
-    for step in range(2 * 103 // 8 + 1):
-        ids = step_samples(7, step, samples=103, size=8)
-        for peer in peers:
-            mine = share(ids, shares, peer)
-            seen[peer] += mine
-            stream += mine
+def test_the_steps_cover_every_epoch_without_overlap() -> None:
+    """103 samples, 2 epochs."""
+    stream = [sample for step in range(2 * 103 // 8 + 1) for sample in step_samples(7, step, samples=103, size=8)]
     first, second = stream[:103], stream[103:206]
     assert sorted(first) == sorted(second) == list(range(103))
     assert first != second
-    assert sum(len(ids) for ids in seen.values()) == len(stream)
-
-
-@pytest.mark.parametrize(("workers", "expected"), [(1, [32]), (2, [16, 16]), (3, [11, 11, 10]), (4, [8] * 4)])
-def test_the_batch_does_not_depend_on_the_number_of_workers(workers: int, expected: list[int]) -> None:
-    """The same samples per step for 1, 2, 3 and 4 workers; 3 take 11/11/10."""
-    ids = step_samples(0, 5, samples=1000, size=32)
-    shares = split(32, [f"w{n}" for n in range(workers)])
-    parts = [share(ids, shares, peer) for peer in shares]
-    assert [len(part) for part in parts] == expected
-    assert [i for part in parts for i in part] == ids
 
 
 def test_order_depends_on_seed_and_epoch() -> None:
@@ -93,13 +72,6 @@ def test_callers_may_change_what_they_get() -> None:
 def test_senseless_numbers_are_refused(step: int, samples: int, size: int) -> None:
     with pytest.raises(ValueError, match="out of range"):
         step_samples(0, step, samples=samples, size=size)
-
-
-def test_shares_that_do_not_fit_are_refused() -> None:
-    with pytest.raises(ValueError, match="do not sum to 3"):
-        share([1, 2, 3], {"a": 2}, "a")
-    with pytest.raises(ValueError, match="'b' has no share"):
-        share([1, 2], {"a": 2}, "b")
 
 
 FROZEN_0 = [3, 9, 4, 1, 7, 0, 6, 2, 5, 8]

@@ -98,7 +98,7 @@ def test_long_texts_go_on_and_long_conversations_are_cut() -> None:
     found = windows([[(text, True)], asked, [("question", False), ("answer", True)]], 4)
     _, targets, _ = found.batch(range(len(found)))
     assert sorted(targets[targets != IGNORE].tolist()) == sorted(text[1:].encode() + b"cde")
-    assert (found.samples, found.cut, found.unlearned) == (3, 2, 1)
+    assert (found.samples, found.kept.tolist()) == (3, [0, 1])
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from itertools import batched
 from typing import Any
 
 import pytest
@@ -11,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, IterableDataset, TensorDataset, default_collate
 
-from shoal.data import samples_of, share
+from shoal.data import samples_of
 from shoal.data.samples import Samples, is_dataset
 from shoal.errors import UserError
 
@@ -36,11 +37,10 @@ class Noisy(Rows):
 
 def seen(corpus: Samples, steps: int, size: int, workers: int = 2) -> list[int]:
     """The first number of every sample of so many steps, over workers that each have a corpus of their own."""
-    shares = {str(n): size // workers for n in range(workers)}
     found = list[int]()
     for t in range(steps):
         ids = samples_of(corpus.train, 3, t, size=size)
-        batches = [corpus.train.batch(share(ids, shares, peer))[0] for peer in shares]
+        batches = [corpus.train.batch(share)[0] for share in batched(ids, size // workers, strict=True)]
         found += [int(x) for x in torch.cat(batches).reshape(size, -1)[:, 0]]
     return found
 

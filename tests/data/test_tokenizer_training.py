@@ -10,7 +10,9 @@ import pytest
 
 from shoal.data import tokenizer_training
 from shoal.data.tokenizer import load_tokenizer
-from shoal.data.tokenizer_training import END_OF_TEXT, SMALLEST_VOCAB, train_tokenizer
+from shoal.data.tokenizer_training import END_OF_TEXT, SPECIAL_TOKENS, train_tokenizer
+
+SMALLEST_VOCAB = len(SPECIAL_TOKENS) + 256
 
 pytest.importorskip("tokenizers", reason="needs shoal[hf]")
 

@@ -18,7 +18,7 @@ from shoal.core import loading
 from shoal.core.plan import Plan
 from shoal.core.state import plan_blocks
 from shoal.core.world import World
-from shoal.data import share, step_samples
+from shoal.data import step_samples
 from shoal.job import load
 from shoal.planners import planning
 from shoal.runtime.worker import Outcome, work
@@ -118,7 +118,6 @@ def plan_of(job: Any, cluster: Cluster) -> Plan:
 def in_a_loop(rank: int, folder: str, kind: str, cut: int) -> tuple[str, str]:
     """The worker's job as a user would write it: accumulation, and a checkpoint that is loaded at step `cut`."""
     job = job_of(folder, kind)
-    peers = list(cluster_of().peers)
     rate = optim.learning_rate(
         job.schedule.name, base=job.optimizer.lr, steps=5, warmup=job.schedule.warmup, floor=job.schedule.floor
     )
@@ -140,7 +139,7 @@ def in_a_loop(rank: int, folder: str, kind: str, cut: int) -> tuple[str, str]:
             for t in range(first, last):
                 optimizer.param_groups[0]["lr"] = rate(t)
                 ids = step_samples(job.run.seed, t, samples=len(parts.corpus.train), size=job.batch.size)
-                mine = list(share(ids, dict.fromkeys(peers, 16 // PEERS), peers[rank]))
+                mine = ids[rank * 16 // PEERS : (rank + 1) * 16 // PEERS]
                 optimizer.zero_grad()
                 with ddp.no_sync():
                     (parts.loss(ddp, parts.corpus.train.batch(mine[:2]))[0] / norm).backward()

@@ -5,7 +5,7 @@ A step's samples are a pure function of (seed, step) and, in an elastic run, of 
 
 from shoal.data.corpus import Corpus, Dataset
 from shoal.data.leases import Drawn, Leases
-from shoal.data.order import samples_at, samples_of, share, step_samples
+from shoal.data.order import samples_at, samples_of, step_samples
 from shoal.data.sources import load
 
-__all__ = ["Corpus", "Dataset", "Drawn", "Leases", "load", "samples_at", "samples_of", "share", "step_samples"]
+__all__ = ["Corpus", "Dataset", "Drawn", "Leases", "load", "samples_at", "samples_of", "step_samples"]

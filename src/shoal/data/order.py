@@ -10,7 +10,7 @@ peers with different versions would silently train on overlapping data.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache, partial
 
 import numpy as np
@@ -60,25 +60,6 @@ def samples_at(train: Dataset, seed: int, spans: Iterable[tuple[int, int]]) -> l
         return [place for start, stop in spans for place in range(start, stop)]
     ids_at = getattr(train, "ids_at", None) or partial(_ids_at, samples=len(train))
     return [id_ for start, stop in spans for id_ in ids_at(seed, start, stop)]
-
-
-def share(ids: Sequence[int], shares: Mapping[str, int], peer: str) -> list[int]:
-    """The contiguous part of a step's `ids` that `peer` takes.
-
-    Args:
-        shares: number of samples per peer, in the order in which peers take them; they sum to ``len(ids)``.
-
-    Raises:
-        ValueError: the shares do not sum to the number of ids.
-    """
-    if sum(shares.values()) != len(ids):
-        raise ValueError(f"shares {dict(shares)} do not sum to {len(ids)} samples")
-    start = 0
-    for name, count in shares.items():
-        if name == peer:
-            return list(ids[start : start + count])
-        start += count
-    raise ValueError(f"{peer!r} has no share among {', '.join(shares)}")
 
 
 @lru_cache(maxsize=2)

@@ -122,7 +122,7 @@ class Origins:
 class Packed:
     """A dataset of windows over an array of marked tokens.
 
-    `cut` counts truncated samples. `unlearned` counts those left without a target, which are dropped.
+    Samples that truncation leaves without a target are dropped.
 
     Args:
         vocab: the vocabulary size, without marks.
@@ -147,7 +147,6 @@ class Packed:
         sizes[long] = sequence
         useful = (sizes > 0) & (learned <= sizes)
         self._useful = useful
-        self.cut, self.unlearned = int(long.sum()), int((~useful & (sizes > 0)).sum())
         starts, sizes = _parts(starts[useful], sizes[useful], sequence)
         window = fit(sizes, sequence) if together is True else np.arange(len(sizes))
         order = np.argsort(window, kind="stable")

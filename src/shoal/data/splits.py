@@ -166,11 +166,9 @@ def are_records(paths: Sequence[Path]) -> bool:
     return len(texts) <= FEW_TEXTS and sum(map(os.path.getsize, texts)) <= SMALL_SHARE * table_bytes
 
 
-def find_files(
-    patterns: Sequence[str], base: Path, *, key: str = "data.files", is_data: IsData = is_content
-) -> list[Path]:
+def find_files(patterns: Sequence[str], base: Path, *, is_data: IsData = is_content) -> list[Path]:
     """The files of `shoal.data.listing.list_files`, each once."""
-    return list_files(patterns, base, key=key, is_data=is_data).files
+    return list_files(patterns, base, is_data=is_data).files
 
 
 def _other_splits(paths: Sequence[Path], root: Path, *, records: bool) -> dict[Path, str]:

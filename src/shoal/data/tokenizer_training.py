@@ -17,7 +17,6 @@ from shoal.utils.installation import install_command
 END_OF_TEXT = "<|endoftext|>"
 SPECIAL_TOKENS = (END_OF_TEXT, "<|im_start|>", "<|im_end|>")
 """The first ids. The last two are reserved for chat templates in the ChatML format."""
-SMALLEST_VOCAB = len(SPECIAL_TOKENS) + 256
 SAMPLE_BYTES = 32_000_000
 """The most text that training reads."""
 DISTINCT_BYTES = 2_500_000
@@ -39,7 +38,8 @@ def train_tokenizer(texts: Iterable[str], vocab: int, folder: Path) -> int:
     The same texts give the same files. The tokenizer encodes any text without loss, and adds no token before it.
 
     Returns:
-        The number of tokens. It is below `vocab` if too few pairs occur twice, and at least `SMALLEST_VOCAB`.
+        The number of tokens. It is below `vocab` if too few pairs occur twice. It includes all bytes and
+        `SPECIAL_TOKENS`.
 
     Raises:
         UserError: the library is not installed.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from itertools import accumulate, pairwise
+from itertools import accumulate, islice, pairwise
 from pathlib import Path
 
 import numpy as np
@@ -17,7 +17,7 @@ from shoal import cluster as clusters
 from shoal.cluster import Cluster
 from shoal.core import loading
 from shoal.core.world import World
-from shoal.data import share, step_samples
+from shoal.data import step_samples
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
@@ -106,10 +106,10 @@ def test_dropped_samples_count_as_zero_gradients(make_job: MakeJob) -> None:
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
     shares = {route.segments[0].device: route.share for route in plan.routes}
     for t in range(2):
-        ids = step_samples(job.run.seed, t, samples=len(corpus.train), size=16)
+        ids = iter(step_samples(job.run.seed, t, samples=len(corpus.train), size=16))
         sgd.zero_grad()
-        for peer in shares:
-            share_ids = share(ids, shares, peer)
+        for peer, count in shares.items():
+            share_ids = list(islice(ids, count))
             for samples in micro_batches(share_ids[:2] if peer == "worker-1" else share_ids, 1):
                 total, _ = loaded.loss(model, corpus.train.batch(samples))
                 (total / (16 * corpus.tokens_per_sample)).backward()

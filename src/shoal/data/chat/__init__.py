@@ -29,6 +29,3 @@ def load_template(name: str | None, tokenizer: Tokenizer, base: Path) -> Templat
     if name is None and tokenizer.templates:
         return Jinja(tokenizer.templates, tokenizer)
     return Plain(tokenizer, joined=name == "none")
-
-
-__all__ = ["BUILT_IN", "Template", "load_template"]

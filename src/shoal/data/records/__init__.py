@@ -16,16 +16,6 @@ Another task's corpus is built from the same parts::
 
 from shoal.data.records.corpus import load_records
 from shoal.data.records.files import RecordFile, blaming, digest_of, hold_out, open_records
-from shoal.data.records.forms import Forms, Reading, read_form
+from shoal.data.records.forms import Forms, read_form
 
-__all__ = [
-    "Forms",
-    "Reading",
-    "RecordFile",
-    "blaming",
-    "digest_of",
-    "hold_out",
-    "load_records",
-    "open_records",
-    "read_form",
-]
+__all__ = ["Forms", "RecordFile", "blaming", "digest_of", "hold_out", "load_records", "open_records", "read_form"]

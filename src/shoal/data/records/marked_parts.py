@@ -15,8 +15,6 @@ def with_context(samples: Sequence[list[Part]], turns: Sequence[Turn]) -> list[l
     Raises:
         ValueError: the template has rewritten such an answer. The text continues a sentence about the record.
     """
-    if not any("context" in turn for turn in turns):
-        return list(samples)
     learned = "".join(text for parts in samples for text, is_target in parts if is_target)
     mask = iter(_mask(learned, turns))
     return [[each for part in parts for each in _split(part, mask)] for parts in samples]

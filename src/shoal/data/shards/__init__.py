@@ -5,13 +5,12 @@
 """
 
 from shoal.data.shards.corpus import ShardedCorpus, load_index, load_shards
-from shoal.data.shards.index import SUFFIX, Block, Index
+from shoal.data.shards.index import SUFFIX, Index
 from shoal.data.shards.store import MissingShardError, Store
 from shoal.data.shards.surveying import Survey, local_names, survey
 
 __all__ = [
     "SUFFIX",
-    "Block",
     "Index",
     "MissingShardError",
     "ShardedCorpus",

@@ -69,16 +69,9 @@ class Store:
     def has(self, number: int) -> bool:
         return self.path(number).is_file()
 
-    def size(self, number: int) -> int:
-        return self.path(number).stat().st_size
-
     def can_make(self, number: int) -> bool:
         """Whether this machine knows the shard's origin."""
         return bool(self.index.shards[number].parts)
-
-    def digest(self, number: int) -> str:
-        """A hash of the shard's tokens."""
-        return self._open(number).digest
 
     def read(self, number: int) -> NDArray[Any]:
         """The shard's tokens, which are made first if they are missing or damaged.

@@ -25,10 +25,6 @@ class RunLinks(DelegatingLinks):
     on_lost: OnLost
     on_met: OnMet
 
-    def __init__(self, links: Links, door: AdmissionControl) -> None:
-        super().__init__(links)
-        self.door = door
-
     async def start(self, *, on_frame: OnFrame, on_lost: OnLost, on_met: OnMet) -> None:
         self.on_frame, self.on_lost, self.on_met = on_frame, on_lost, on_met
 
@@ -64,7 +60,7 @@ class Relay:
 
     def add(self, door: AdmissionControl) -> RunLinks:
         """Serve the run of `door`."""
-        share = self._shares[door] = RunLinks(self._links, door)
+        share = self._shares[door] = RunLinks(self._links)
         return share
 
     def remove(self, door: AdmissionControl) -> None:
