@@ -15,7 +15,7 @@ import base64
 import zlib
 from array import array
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any, Literal
 
@@ -80,8 +80,10 @@ class Marking:
 class Origins:
     """The record that each sample came from. As JSON, it takes far less than a byte per sample."""
 
-    def __init__(self) -> None:
+    def __init__(self, places: Iterable[Place] = ()) -> None:
         self._files, self._firsts, self._numbers = list[str](), list[int](), array("q")
+        for place in places:
+            self.append(place)
 
     def append(self, place: Place) -> None:
         if self._files[-1:] != [place.file]:

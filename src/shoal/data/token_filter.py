@@ -140,7 +140,5 @@ def _describe(about: dict[str, Any], split: int, kept: Sequence[bool]) -> None:
             about[name][split] = [*compress(listed, kept)]
             continue
         earlier = Origins.from_json(listed, len(kept))
-        origins = Origins()
-        for sample in compress(range(len(kept)), kept):
-            origins.append(earlier[sample])
+        origins = Origins(earlier[sample] for sample in compress(range(len(kept)), kept))
         about[name][split] = origins.to_json()

@@ -11,8 +11,9 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
-from shoal.data import conversion, tables
+from shoal.data import conversion
 from shoal.data.splits import SPLIT_NAMES
+from shoal.data.tables import class_names, image_columns, rows_of
 from shoal.errors import Notice, UserError
 from shoal.utils import progress
 from shoal.utils.files import make_untracked
@@ -41,11 +42,6 @@ def splits_of(data: Any, validation: Any = None) -> tuple[Any, Any]:
     return data[names["train"]], validation
 
 
-def class_names(data: Any) -> dict[str, Sequence[str]]:
-    """The names of the classes in each ``ClassLabel`` column of a ``datasets.Dataset``."""
-    return tables.class_names(data)
-
-
 def paths_of(data: Any, runs: Path) -> list[str]:
     """The paths that `data` names, or that of a file or folder in `runs` with its records, named after their content.
 
@@ -56,7 +52,7 @@ def paths_of(data: Any, runs: Path) -> list[str]:
         return [os.fspath(data)]
     if not isinstance(data, Iterable) and not hasattr(data, "__getitem__"):
         raise _neither()
-    rest = iter(tables.rows_of(data))
+    rest = iter(rows_of(data))
     first = list(islice(rest, 1))
     if not first:
         raise _neither()
@@ -87,7 +83,7 @@ def _write(records: Iterable[conversion.Record], folder: Path, *, source: Any) -
         make_untracked(folder)
         with tempfile.TemporaryDirectory(prefix=".", dir=folder) as aside:
             converted = conversion.convert(
-                records, Path(aside), key="data", classes=class_names(source), images=tables.image_columns(source)
+                records, Path(aside), key="data", classes=class_names(source), images=image_columns(source)
             )
             name = f"{'records' if converted.images is None else 'images'}-{converted.digest[:8]}"
             return converted.move_to(folder / name)

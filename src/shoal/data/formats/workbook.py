@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime
 import warnings
 import zipfile
 from collections.abc import Iterable, Iterator, Sequence
@@ -13,6 +12,7 @@ from typing import Any
 from shoal.data.decoding import UndecodableError, fault_in
 from shoal.data.documents import Document
 from shoal.data.formats.separated import distinct
+from shoal.data.formats.values import json_value
 from shoal.errors import UserError
 from shoal.utils.installation import install_command
 from shoal.utils.text import size
@@ -74,9 +74,7 @@ def _value(cell: Any) -> Any:
     if isinstance(value, str):
         units = unescape(value).encode("utf-16", "surrogatepass")  # an escaped emoji has two
         return units.decode("utf-16", "surrogatepass").replace("\r\n", "\n")
-    if isinstance(value, datetime.datetime) and value.time() == datetime.time():
-        return value.date().isoformat()
-    return str(value) if isinstance(value, datetime.date | datetime.time | datetime.timedelta) else value
+    return json_value(value)
 
 
 def _filled(row: Sequence[Any]) -> int:

@@ -6,8 +6,9 @@ import io
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from itertools import accumulate
 from operator import add
-from pathlib import PurePosixPath
+from pathlib import Path
 from typing import Any, BinaryIO
 
 from shoal.data import compressed, decoding
@@ -30,8 +31,7 @@ def is_compressed(path: str) -> bool:
 
 
 def is_json(path: str) -> bool:
-    name = PurePosixPath(path.lower())
-    return PurePosixPath(name.stem if is_compressed(path) else name).suffix in (".jsonl", ".ndjson", ".json")
+    return compressed.plain_name(Path(path.lower())).suffix in (".jsonl", ".ndjson", ".json")
 
 
 # ----------------------------------------------------------------------------------------------------------- Parquet
@@ -53,10 +53,7 @@ def row_groups(file: RemoteFile, fields: Collection[str]) -> list[tuple[int, int
 def first_rows(file: RemoteFile) -> list[int]:
     """The first row of each row group, followed by the number of rows."""
     footer = _footer(file)
-    rows = [0]
-    for group in range(footer.num_row_groups):
-        rows.append(rows[-1] + footer.row_group(group).num_rows)
-    return rows
+    return list(accumulate((footer.row_group(group).num_rows for group in range(footer.num_row_groups)), initial=0))
 
 
 def _dense_end(footer: Any, groups: Sequence[int], fields: Collection[str] | None) -> int:

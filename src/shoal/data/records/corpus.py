@@ -182,10 +182,7 @@ class _Samples:
 
     def origins(self, mask: NDArray[np.bool_]) -> Origins:
         """Those of the `rendered` samples for which `mask` is true."""
-        origins = Origins()
-        for sample in np.flatnonzero(mask).tolist():
-            origins.append(self._origins[sample])
-        return origins
+        return Origins(self._origins[sample] for sample in np.flatnonzero(mask).tolist())
 
     def _is_trained_on(self, digest: int) -> bool:
         if self._sorted_digests is None:

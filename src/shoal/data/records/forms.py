@@ -31,6 +31,7 @@ from shoal.data.records.names import (
     side_of,
 )
 from shoal.data.records.record_fields import SIDE, Fields, Form, by_plain_name
+from shoal.data.tokenizer import common_prefix
 from shoal.data.turns import (
     ASSISTANT,
     SYSTEM,
@@ -310,8 +311,7 @@ def _history(fields: Fields) -> list[Turn]:
 
 def _shared(one: Sequence[Turn], other: Sequence[Turn]) -> int:
     """The number of equal turns at the start of both."""
-    pairs = zip(as_context(one), as_context(other), strict=False)
-    return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
+    return common_prefix(as_context(one), as_context(other))
 
 
 def marked(record: Mapping[str, Any], form: Sequence[str], used: set[str], *, conversation: bool) -> str:

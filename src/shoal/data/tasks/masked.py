@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, islice
+from itertools import batched, chain
 from typing import Any
 
 import numpy as np
@@ -114,6 +114,5 @@ class _Frame:
         self._room = request.limit - len(self._before) - len(self._after)
 
     def windows(self, ids: Iterable[int]) -> Iterator[list[int]]:
-        left = iter(ids)
-        while inside := list(islice(left, self._room)):
+        for inside in batched(ids, self._room, strict=False):
             yield [*self._before, *inside, *self._after]

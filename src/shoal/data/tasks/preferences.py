@@ -17,7 +17,7 @@ from shoal.data.records.names import CHOSEN, REJECTED
 from shoal.data.tasks import fields
 from shoal.data.tasks.reading import Request, refuse_marked_parts
 from shoal.data.tasks.store import Entry, Layout, Rows, padded
-from shoal.data.tokenizer import Part, Tokenizer, decoded_parts
+from shoal.data.tokenizer import Part, Tokenizer, common_prefix, decoded_parts
 from shoal.data.turns import Conversation, as_context, is_learned
 
 Tokenised = tuple[list[int], list[int], list[int]]
@@ -58,7 +58,7 @@ def entries(request: Request) -> Iterator[Entry]:
             if found is None:
                 continue
             prompt, *whole = found
-            start = min(_shared(prompt, ids) for ids in whole)
+            start = min(common_prefix(prompt, ids) for ids in whole)
             chosen, rejected, length = whole[0][:limit], whole[1][:limit], max(map(len, whole))
             if chosen == rejected:
                 reason = f"within the first {limit:,} tokens" if whole[0] != whole[1] else "at all"
@@ -103,7 +103,7 @@ def _tokenised(
 def _of_conversations(chosen: Conversation, rejected: Conversation, request: Request, place: Place) -> Tokenised:
     chosen = request.system_prompts.applied(chosen)
     rejected = request.system_prompts.applied(rejected)
-    shared = _shared(chosen.turns[:-1], rejected.turns[:-1])
+    shared = common_prefix(chosen.turns[:-1], rejected.turns[:-1])
     refuse_marked_parts([*chosen.turns[shared:], *rejected.turns[shared:]])
     notes = list[str]()
     tokenised = _as_generated(chosen, rejected, request.splitter, notes)
@@ -115,7 +115,7 @@ def _of_conversations(chosen: Conversation, rejected: Conversation, request: Req
 def _as_generated(chosen: Conversation, rejected: Conversation, splitter: Splitter, notes: list[str]) -> Tokenised:
     """The turns that both have are the prompt. A pair is one sample, so it ends where a conversation would be split."""
     last_answers = (max(k for k, turn in enumerate(each.turns) if is_learned(turn)) for each in (chosen, rejected))
-    shared = min(_shared(chosen.turns, rejected.turns), *last_answers)
+    shared = min(common_prefix(chosen.turns, rejected.turns), *last_answers)
     prompts = list[list[int]]()
     rows = list[list[int]]()
     for conversation in (chosen, rejected):
@@ -130,16 +130,11 @@ def _as_generated(chosen: Conversation, rejected: Conversation, splitter: Splitt
     return prompts[0], rows[0], rows[1]
 
 
-def _shared(one: Sequence[Any], other: Sequence[Any]) -> int:
-    """The length of their common beginning."""
-    return next((k for k, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), min(len(one), len(other)))
-
-
 def _of_texts(chosen: str, rejected: str, tokenizer: Tokenizer) -> Tokenised:
     """Two whole transcripts, whose common beginning is the prompt."""
     end = tokenizer.decode(tokenizer.end)
     texts = (
-        chosen[: _shared(chosen, rejected)].removesuffix(" "),
+        chosen[: common_prefix(chosen, rejected)].removesuffix(" "),
         *(t.removesuffix(end) + end for t in (chosen, rejected)),
     )
     prompt, better, worse = ([*tokenizer.begin, *tokenizer.encode(text)] for text in texts)

@@ -302,10 +302,7 @@ class _Spool:
             self.first_of_class.setdefault(entry.label, entry.place)
 
     def origins(self, order: Sequence[int], alias: Callable[[str], str]) -> Origins:
-        origins = Origins()
-        for index in order:
-            for _ in range(self.counts[index]):
-                origins.append(self.places[index])
+        origins = Origins(self.places[index] for index in order for _ in range(self.counts[index]))
         origins.rename(alias)
         return origins
 

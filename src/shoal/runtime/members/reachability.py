@@ -23,6 +23,7 @@ from shoal.transport.peering.invitation import Invitation
 from shoal.transport.peering.resolving import look_up
 from shoal.transport.peering.upload_limit import CLOCK_BYTES, UploadLimit
 from shoal.utils import system
+from shoal.utils.deserialize import rebuilt
 from shoal.utils.files import write_whole
 
 RELAY_S = 15.0
@@ -61,16 +62,9 @@ class Reach:
     @classmethod
     def stored(cls, path: Path) -> Reach:
         """What `note` has written to `path`; the defaults without that file."""
-        fields: dict[str, Any] = {}
         with suppress(FileNotFoundError):
-            fields = json.loads(path.read_bytes())
-        return cls(
-            port=fields.get("port"),
-            address=fields.get("address"),
-            relays=tuple(fields.get("relays", ())),
-            usual=fields.get("usual"),
-            upload_bytes_per_s=fields.get("upload_bytes_per_s"),
-        )
+            return rebuilt(cls, json.loads(path.read_bytes()))
+        return cls()
 
     def note(self, path: Path) -> None:
         """Store the options for the workers, completed as by `settled`."""

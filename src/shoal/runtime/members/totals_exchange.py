@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import astuple
+from itertools import batched
 from pathlib import Path
 
 from pydantic import BaseModel
@@ -87,6 +88,5 @@ class TotalsExchange:
 
 
 def _messages(records: Iterable[WorkerRecord]) -> list[str]:
-    listed = [*records]
-    batches = [listed[start : start + RECORDS_PER_MESSAGE] for start in range(0, len(listed), RECORDS_PER_MESSAGE)]
-    return [TotalsMessage(records=batch).model_dump_json(exclude_defaults=True) for batch in batches]
+    batches = batched(records, RECORDS_PER_MESSAGE, strict=False)
+    return [TotalsMessage(records=list(batch)).model_dump_json(exclude_defaults=True) for batch in batches]
