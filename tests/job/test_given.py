@@ -132,7 +132,7 @@ def test_the_recorded_options_of_every_strategy_load_as_they_were(tmp_path: Path
     table = OPTION_TABLES[seam]
     recorded = 0
     for name in registry.names(seam):
-        file.write_text(f'{table}.name = "{name}"')
+        file.write_text(f'mixing.topology = "{name}"' if seam == "topology" else f'{table}.name = "{name}"')
         try:
             job = jobs.with_default_options(jobs.load(file))
         except UserError:  # it needs options

@@ -7,7 +7,7 @@ never imports torch.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -38,8 +38,14 @@ from shoal.utils.units import FILE, WrongValueError
 
 FUSED_PASS_TOKENS = 4096
 """The least tokens of a default micro-batch under ``model.kernels = "fused"``."""
-OPTION_TABLES = {"optim": "optimizer", "mixing": "mixing", "planners": "plan", "compress": "compress"}
-"""Extension point → the table with its options, for those that the results of a run depend on."""
+OPTION_TABLES = {
+    "optim": "optimizer",
+    "mixing": "mixing",
+    "planners": "plan",
+    "compress": "compress",
+    "topology": "topology",
+}
+"""Extension point → its table in `Job.defaults`, for those whose options affect the results of a run."""
 _TEMPLATE_HEAD = """\
 What to train, how, and for how long. Every key is optional and is shown with its default.
 Quantities carry their unit: "15 s", "4 MiB". A commented-out key shows an example.
@@ -286,21 +292,15 @@ def validate_options(job: Job) -> dict[str, BaseModel]:
     problems = _name_problems(job, "transport", "run.transport", job.run.transport)
     problems += _name_problems(job, "schedule", "plan.schedule", job.plan.schedule)
     validated: dict[str, BaseModel] = {}
-    for seam, at, chosen in (
-        ("optim", ("optimizer",), job.optimizer.chosen),
-        ("mixing", ("mixing",), job.mixing.chosen),
-        ("planners", ("plan",), job.plan.chosen),
-        ("memory", ("memory",), job.memory.chosen),
-        ("compress", ("compress",), job.compress.chosen),
-        ("topology", ("mixing", "topology"), job.mixing.topology),
-    ):
-        if chosen is None or (seam in ("memory", "compress") and registry.split(chosen)[0] == AUTO):
-            continue
+    context = FILE if job.source.file else None
+    for seam, at, chosen in _strategies(job):
         name, _ = registry.split(chosen)
         wrong = _name_problems(job, seam, ".".join(at if isinstance(chosen, str) else (*at, "name")), name)
         problems += wrong
+        if wrong:
+            continue
         try:
-            options = None if wrong else _options_of(job, seam, chosen)
+            options = registry.options(seam, with_recorded_options(job, seam, chosen), context=context)
         except ValidationError as failed:
             problems += job.source.problems(
                 failed, type(job), at=job.place(at), options=registry.options_model(seam, name)
@@ -312,18 +312,33 @@ def validate_options(job: Job) -> dict[str, BaseModel]:
     return validated
 
 
-def _options_of(job: Job, seam: str, chosen: registry.Chosen) -> BaseModel | None:
-    """Those of `Job.defaults` that are still the strategy's own stay unset."""
-    context = FILE if job.source.file else None
-    options = registry.options(seam, chosen, context=context)
+def _strategies(job: Job) -> Iterator[tuple[str, tuple[str, ...], registry.Chosen]]:
+    """The extension point, the place in the file and the table of each strategy that `job` has chosen."""
+    yield "optim", ("optimizer",), job.optimizer.chosen
+    yield "mixing", ("mixing",), job.mixing.chosen
+    yield "planners", ("plan",), job.plan.chosen
+    if job.memory.name != AUTO:
+        yield "memory", ("memory",), job.memory.chosen
+    if job.compress.name != AUTO:
+        yield "compress", ("compress",), job.compress.chosen
+    if job.mixing.topology is not None:
+        yield "topology", ("mixing", "topology"), job.mixing.topology
+
+
+def with_recorded_options(job: Job, seam: str, chosen: registry.Chosen) -> registry.Chosen:
+    """`chosen` with those of `Job.defaults` that are no longer the strategy's own.
+
+    Raises:
+        pydantic.ValidationError: `chosen` has an unknown option or an invalid value.
+    """
     name, given = registry.split(chosen)
     recorded = (job.defaults or {}).get(OPTION_TABLES.get(seam, ""), {}).get(name)
-    if options is None or not recorded:
-        return options
-    known = type(options).model_fields.keys() - given.keys()
+    if not recorded or (options := registry.options(seam, chosen)) is None:
+        return chosen
+    unset = type(options).model_fields.keys() - given.keys()
     current = _default_options(options)
-    changed = {key: value for key, value in recorded.items() if key in known and value != current.get(key)}
-    return registry.options(seam, {"name": name, **changed, **given}, context=FILE) if changed else options
+    changed = {key: value for key, value in recorded.items() if key in unset and value != current.get(key)}
+    return {"name": name, **changed, **given} if changed else chosen
 
 
 def _default_options(options: BaseModel) -> dict[str, Any]:
@@ -335,9 +350,10 @@ def with_default_options(job: Job) -> Job:
     """`job` with the `Job.defaults` of those of its strategies that are part of Shoal."""
     defaults = dict[str, dict[str, dict[str, Any]]]()
     for part in job.by_mixing:
-        for seam, table in OPTION_TABLES.items():
-            name = getattr(part, table).name
-            if seam in part.options and ":" not in name:
+        for seam, _, chosen in _strategies(part):
+            name, _ = registry.split(chosen)
+            if seam in OPTION_TABLES and ":" not in name:
+                table = OPTION_TABLES[seam]
                 recorded = (job.defaults or {}).get(table, {}).get(name, {})
                 if values := _default_options(part.options[seam]) | recorded:
                     defaults.setdefault(table, {}).setdefault(name, {}).update(values)

@@ -25,8 +25,7 @@ from typing import Any, Protocol
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.errors import UserError
-from shoal.job import Job
-from shoal.job.stored import leaves_codec_open
+from shoal.job import AUTO, Job
 from shoal.job.tables import Compression, Mix
 from shoal.mixing.cut_costs import CUT_CODECS, codec_steps, coded_cuts
 from shoal.mixing.explanation import description, explanation
@@ -105,7 +104,7 @@ def compare(
         UserError: the job cannot be planned.
     """
     is_lossy = job.mixing.policy == "fastest"
-    chooses_codec = is_lossy and leaves_codec_open(job)
+    chooses_codec = is_lossy and _leaves_codec_open(job)
     plain = job.with_values({"mixing": Mix(bucket=job.mixing.bucket)})
     if chooses_codec:
         plain = plain.with_values({"compress": Compression(name="none", both_losses=job.compress.both_losses)})
@@ -245,3 +244,9 @@ def _reason(chosen: Solution, exact: Solution, single: Solution | None) -> str:
         steps=steps_of(chosen.job, chosen.plan),
         rivals=rivals,
     )
+
+
+def _leaves_codec_open(job: Job) -> bool:
+    """Whether ``mixing.policy = "fastest"`` may choose the codec between stages."""
+    is_named = job.source.value(("compress", "name")) not in (None, AUTO) or job.compress.gradients is not None
+    return not is_named and job.compress.policy == "uniform"

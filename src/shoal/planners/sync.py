@@ -15,6 +15,7 @@ from shoal.cluster import Cluster
 from shoal.core.network import underlay_of
 from shoal.core.plan import BlockSpec, Plan, Route, Sync
 from shoal.job import AUTO, Job
+from shoal.job.job import with_recorded_options
 from shoal.job.model import CLIP, CLIP_LOSS
 from shoal.mixing import Setting, Traits, unfit
 from shoal.optim._accum import AccumOptions
@@ -41,6 +42,7 @@ def topology_of(job: Job, cluster: Cluster, owner_sets: Collection[tuple[str, ..
     traits, chosen = traits_of(job), job.mixing.topology
     if chosen is None:
         return None
+    chosen = with_recorded_options(job, "topology", chosen)
     if traits.islands:
         on = {peer: cluster.island_of(peer) for peer in cluster.peers}
         owner_sets = [topology.heads(owners, on) for owners in owner_sets]

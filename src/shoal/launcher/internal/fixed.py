@@ -119,15 +119,13 @@ def _warn_of_slow_plan(prepared: Prepared, emit: Emit) -> None:
 
 def _tuning_advice(prepared: Prepared) -> list[str]:
     """The settings to try if the run switches to gossip."""
-    from shoal.analysis.predict.advice import advice, advised, open_still
+    from shoal.analysis.predict.advice import advised, open_still
     from shoal.analysis.report.predicting import advice_lines
 
     before = prepared.before
     workers = len(prepared.plan.peers)
     if before is None or not advised(before, prepared.job.mixing.name):
         return []
-    if not prepared.resume:
-        return advice_lines(advice(before, workers))
     untried = open_still(before, prepared.job, workers)
     return [*advice_lines(untried), SWITCH_NOW_HINT] if untried else []
 

@@ -98,7 +98,7 @@ def implied_mixing(job: Job) -> str | None:
 def open_defaults(job: Job) -> Job:
     """`job` with defaults for the synchronisation algorithm, LoRA averaging, compression and the peer deadline."""
     job = job.with_values(_mixing_defaults(job))
-    if job.plan.objective != "time" and job.mixing.name != AUTO:
+    if job.plan.objective != "time":
         warnings.warn("plan.objective is ignored: an elastic run minimises time", Notice, stacklevel=1)
         job = job.with_values({"plan.objective": "time"})
     trains_both = is_adaptive(job) or all(traits_of(part).replicas_equal for part in job.by_mixing)
@@ -114,7 +114,7 @@ def open_defaults(job: Job) -> Job:
 
 
 def _mixing_defaults(job: Job) -> dict[str, Any]:
-    """Values for keys of ``[mixing]``. ``name = "auto"`` is the same as naming no algorithm."""
+    """Values for keys of ``[mixing]``."""
     mixing = job.mixing
     if mixing.undecided and job.plan.name != "data-parallel":
         return {"mixing.reason": "exact gradients (all-reduce): only data-parallel plans have other choices here"}

@@ -66,7 +66,7 @@ class Prepared:
 
     Args:
         resume: it continues from the newest complete checkpoint in `folder`.
-        before: the resumed run's previous job; for a fresh run, the job before `settle` resolved its defaults.
+        before: the resumed run's previous job.
         notes: lines on what has changed for a resumed run.
         numbers: each worker's index among those of its machine with the same kind of device.
         gpus: the number of GPUs that the worker processes use in total.
@@ -133,7 +133,7 @@ def prepare(
         names: of this machine's workers in an elastic run; cluster files are then ignored.
         resources: limits for each worker of this machine.
         judge: evaluates the planner's final candidates by simulation.
-        settle: resolves automatic settings (``mixing.name = "auto"``).
+        settle: resolves automatic settings (``mixing.policy``).
         weights: the run computes values, so the weights of a model on the Hub are downloaded now.
         progress: called with the name of each phase of planning.
 
@@ -211,7 +211,6 @@ def prepare(
         cluster=cluster,
         plan=fitted.plan,
         folder=_run_folder(fitted.job, requested, runs, world, used),
-        before=written_job,
         numbers=tuple(slot.local for slot in worker_slots),
         gpus=gpus,
         open=world == "open",
