@@ -97,9 +97,7 @@ def weights(summary: dict[str, Any]) -> dict[str, torch.Tensor]:
 
 
 @pytest.mark.parametrize("name", ALONE)
-def test_a_run_keeps_its_settings_and_checkpoints_alone_hosted_and_alone_again(
-    offline_shoal: Shoal, name: str
-) -> None:
+def test_a_run_keeps_its_settings_and_checkpoints_alone_hosted_and_alone_again(offline_shoal: Shoal, name: str) -> None:
     first = session(offline_shoal, *ALONE[name], "--steps=4", *KEEP)
     second = session(offline_shoal, *ALONE[name], "--steps=5", "--resume")
     assert (second["folder"], second["first_step"], saved(second)) == (first["folder"], 4, [1, 2, 3, 4, 5])
@@ -117,9 +115,7 @@ def test_a_run_keeps_its_settings_and_checkpoints_alone_hosted_and_alone_again(
 
 
 @pytest.mark.parametrize("setting", ["mixing.name=all-reduce", "plan.name=even"])
-def test_going_from_two_workers_to_a_host_and_back_changes_no_weight(
-    offline_shoal: Shoal, setting: str
-) -> None:
+def test_going_from_two_workers_to_a_host_and_back_changes_no_weight(offline_shoal: Shoal, setting: str) -> None:
     keys = ("run.sample=0", "run.precision=float64", "schedule.name=constant", "model.args.layers=2")
     settings = [f"--set={key}" for key in keys]
     whole = session(offline_shoal, "simulate", "job.toml", "--workers=1", *settings, "--steps=6")
@@ -195,6 +191,13 @@ def test_a_job_file_keeps_its_typed_workers_and_takes_its_edits(shoal: Shoal) ->
     Path("job.toml").write_text(Path("job.toml").read_text().replace("steps = 6", "steps = 4"))
     resumed = session(shoal, "simulate", "job.toml", "--resume")
     assert (resumed["workers"], resumed["step"], job_of(resumed).run.log_every) == (3, 4, 1)
+
+
+def test_typed_steps_hold_until_they_are_done(shoal: Shoal) -> None:
+    command = ("simulate", "job.toml", "--workers=1", "--resume", "--set=run.checkpoint_every=1")
+    first = session(shoal, *command, "--steps=3")
+    checkpoint.withdraw(Path(first["folder"], "checkpoints"), 3)
+    assert [session(shoal, *command)["step"] for _ in range(2)] == [3, 6]
 
 
 def test_hosting_other_data_or_private_data_takes_over_no_run(offline_shoal: Shoal) -> None:

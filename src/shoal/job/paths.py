@@ -8,7 +8,7 @@ from functools import reduce
 from pathlib import Path
 from typing import Any
 
-from shoal.job.job import Job
+from shoal.job.tables import Table
 
 MODEL_KEYS = ("model.pretrained", "model.weights", "model.adapt.initial")
 DATA_KEYS = (
@@ -26,12 +26,12 @@ PATH_KEYS = (*MODEL_KEYS, "data.files", "data.validation", "data.tokenizer", "da
 _NOT_PATHS = {"data.tokenizer": ("bytes",), "data.template": ("plain", "none")}
 
 
-def value_of(job: Job, key: str) -> Any:
+def value_of(job: Table, key: str) -> Any:
     """The value of a dotted key."""
     return reduce(getattr, key.split("."), job)
 
 
-def paths_of(job: Job, key: str) -> list[str]:
+def paths_of(job: Table, key: str) -> list[str]:
     """The paths, patterns or names on the Hub that `key` holds."""
     value = value_of(job, key)
     if key not in PATH_KEYS or value is None or value in _NOT_PATHS.get(key, ()):

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from resumed_jobs import resumed
 from shoal import job as jobs
 from shoal.errors import UserError
 from shoal.job import Job
@@ -21,7 +22,7 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "job.toml"
 
 
-def chosen(job: Job, alone: str | Exception, stored: Job | None = None) -> Job:
+def chosen(job: Job, alone: str | Exception) -> Job:
     """The job that is planned, if planning for the host alone gives this memory strategy or raises this error."""
 
     def fit(job: Job) -> Any:
@@ -30,7 +31,7 @@ def chosen(job: Job, alone: str | Exception, stored: Job | None = None) -> Job:
         route = SimpleNamespace(segments=[SimpleNamespace(memory=alone)])
         return SimpleNamespace(job=job, plan=SimpleNamespace(routes=[route]))
 
-    return whole_or_pooled(job, fit, stored=stored).job
+    return whole_or_pooled(job, fit).job
 
 
 def test_a_model_is_pooled_only_if_the_host_cannot_train_it(file: Path) -> None:
@@ -59,4 +60,4 @@ def test_a_job_with_explicit_settings_is_not_pooled(file: Path, setting: str) ->
 
 @pytest.mark.parametrize(("planner", "alone"), [(POOLING, "resident"), ("data-parallel", "offload")])
 def test_a_resumed_run_keeps_its_planner(file: Path, planner: str, alone: str) -> None:
-    assert chosen(jobs.load(file), alone, jobs.load(file, [f"plan.name={planner}"])).plan.name == planner
+    assert chosen(resumed(jobs.load(file), jobs.load(file, [f"plan.name={planner}"])), alone).plan.name == planner

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from shoal.core.state.checkpoint import committed
 from shoal.errors import UserError
 from shoal.job import Job, migrations
 from shoal.job.given import Given, typed_in, updated
@@ -141,6 +142,7 @@ def _continued(
         UserError: the changed job is invalid.
     """
     before = Given.read(folder.given)
+    source = _with_written_steps(source, stored, folder)
     update = updated(migrations.stored_source(folder.job), before, command, source)
     moves = world_of(folder) != world
     merged = world_change.reopened(update.source, update.given) if moves else update.source
@@ -155,6 +157,15 @@ def _continued(
     return Request(
         job=job, given=update.given, folder=folder, stored=stored, changed=changed, omits_settings=omits, moves=moves
     )
+
+
+def _with_written_steps(source: Source, stored: Job | None, folder: RunFolder) -> Source:
+    """A run that has done the steps which were typed for it goes on to those of its job file, if that has more."""
+    steps = source.value(("run", "steps"))
+    if stored is None or stored.run.epochs is not None or not isinstance(steps, int) or source.value(("run", "serve")):
+        return source
+    done = max(committed(folder.checkpoints), default=0)
+    return source.overridden([f"run.steps={steps}"]) if stored.run.steps <= done < steps else source
 
 
 def _differs(key: str, before: Given, source: Source) -> bool:

@@ -24,6 +24,7 @@ from shoal.core.world import Owners, Peer, World
 from shoal.data.shards.corpus import BlockWindows
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.job.job import with_recorded_options
 from shoal.memory import unspill
 from shoal.mixing import Context, Groups, Mixing
 from shoal.mixing.job_prices import trains_all_weights
@@ -301,7 +302,7 @@ def mixing_options(job: Job, sync: Sync) -> BaseModel | None:
     """The options of the algorithm that `sync` names."""
     if sync.mixing == job.mixing.name and not job.mixing.group:
         return job.options.get("mixing")
-    return registry.options("mixing", sync.mixing)
+    return registry.options("mixing", with_recorded_options(job, "mixing", sync.mixing))
 
 
 def _pass_flops(plan: Plan) -> float:
