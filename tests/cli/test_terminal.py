@@ -32,7 +32,8 @@ MAY_WRITE = {
     "simulation/lab/switch.py": "to its parent",
     "simulation/lab/enter.py": "in place of the program that it starts",
     "dropin/replica.py": "no text of a user",
-    "utils/hub.py": "no text of a user",
+    "analysis/report/progress.py": "JSON, which escapes",
+    "utils/hub_requests.py": "no text of a user",
 }
 NEEDS_ODD_FILE_NAMES = pytest.mark.skipif(sys.platform == "win32", reason="Windows forbids such names")
 

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.system
 Shoal = Callable[..., Any]
 
 FILES = [".gitignore", "checkpoints", "cluster.toml", "events", "inputs", "job.toml", "metrics.jsonl", "plan.json"]
-FILES += ["spans", "summary.json", "timeline.json"]
+FILES += ["given.toml", "spans", "summary.json", "timeline.json"]
 BROKEN_LOSS = """
 import torch
 def loss(model, batch):

@@ -103,6 +103,8 @@ def updated(stored: Source, before: Given, now: Given, source: Source) -> Update
     edits = _edits(before.file, now.file) if now.file else {}
     edits = {path: value for path, value in edits.items() if source.flag(path) is None}
     typed = _newly_typed(before, now, source)
+    if before == Given():  # a table that the stored job agrees with may be a repeated one
+        typed = {path: value for path, value in typed.items() if not _is_stored_table(stored, path, value)}
     if _STEPS in typed:
         typed.setdefault(_EPOCHS, None)
     if _REWARDS in typed:
@@ -153,6 +155,10 @@ def _newly_typed(before: Given, now: Given, source: Source) -> dict[KeyPath, Any
 
     values = {path: source.value(path) for path in source.flags}
     return {path: value for path, value in values.items() if value is not None and not is_resolved(path, value)}
+
+
+def _is_stored_table(stored: Source, path: KeyPath, value: Any) -> bool:
+    return isinstance(value, dict) and all(stored.value((*path, *at)) == each for at, each in toml.leaves(value))
 
 
 def _is_open(path: KeyPath, value: Any) -> bool:

@@ -180,17 +180,17 @@ def _convert_model(model: Table, run: Path | None) -> None:
         adapt["experts"] = False
         adapt.setdefault("routers", True)
         if adapt.get("name") == "lora":
-            _convert_targets(adapt, _adapted_paths(run))
+            _convert_targets(adapt, _adapted_paths(run), freezes=bool(model.get("freeze")))
 
 
-def _convert_targets(adapt: Table, paths: Sequence[str]) -> None:
+def _convert_targets(adapt: Table, paths: Sequence[str], *, freezes: bool) -> None:
     """Up to 0.5.0, `peft` chose the layers of a mixture of experts, differently in each family. So name those that the
     run has trained, unless its targets select the same ones today."""
     targets = adapt.get("targets")
     if targets:
         adapt["routers"] = False  # it only affected the default targets
     matrices = [name for name in targets or _FEED_FORWARD if name in _EXPERT_MATRICES]
-    if not paths or _is_dense(paths, matrices):
+    if not paths or (_is_dense(paths, matrices) and not freezes):
         return
     adapt["routers"] = False
     adapt["targets"] = []

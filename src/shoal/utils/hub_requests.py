@@ -155,7 +155,8 @@ def retried[T](request: Callable[[], T], *, is_patient: bool = True) -> T:
 
 
 def _patience_s(error: BaseException) -> float:
-    if is_caused_by(error, _WaitTooLong) or not is_transient(error, was_reached=_hooks.was_reached):
+    was_reached = _hooks.was_reached and not library().constants.HF_HUB_OFFLINE
+    if is_caused_by(error, _WaitTooLong) or not is_transient(error, was_reached=was_reached):
         return 0.0
     if refusal_status(error) == HTTPStatus.TOO_MANY_REQUESTS:
         return RATE_LIMIT_S
@@ -175,7 +176,7 @@ def is_transient(error: BaseException, *, was_reached: bool) -> bool:
     if is_caused_by(error, client.TimeoutException, client.ReadError, client.RemoteProtocolError):
         return True
     is_unreachable = is_caused_by(error, client.TransportError, ConnectionError)
-    return is_unreachable and was_reached and not library().constants.HF_HUB_OFFLINE
+    return is_unreachable and was_reached
 
 
 def _causes(error: BaseException | None) -> list[BaseException]:

@@ -64,7 +64,7 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
         )
     free = {
         "batch": {"micro", "adjustable"},  # they follow the memory that is free, and the group
-        "mixing": {*before, *after} - {"group"} if before.get("name") != name else {"topology", "between"},
+        "mixing": {*before, *after} - {"group"} if before.get("name") != name else {"topology", "between", "secure"},
         "optimizer": RETUNED.get((before.get("name"), name), set()),
     }
     if before.get("policy") and after.get("policy"):  # the user has chosen none of the other keys

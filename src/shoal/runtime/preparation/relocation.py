@@ -73,7 +73,7 @@ def store(job: Job, folder: RunFolder, world: str, *, skeleton: Sequence[partial
         partial.keep(published.model_folder(job), root / inputs.PRETRAINED, skeleton)
     origin: dict[str, Any]
     if earlier is not None and (inputs.has_adapted_copy(job) or inputs.reads_copy(job)):
-        origin = earlier.model_dump(include={"stamp", "files", "reading", "earlier_digest"})
+        origin = earlier.model_dump(include={"stamp", "files", "reading", "earlier_digest", "has_left_out"})
     else:
         origin = {"stamp": inputs.stamp_of(job), "files": absolute(job.data.files, job.base), "reading": inputs.READING}
         _keep_tokens(job, corpus, root / inputs.TOKENS, hosted=world == "open")
