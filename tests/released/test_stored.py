@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import warnings
 from concurrent.futures import Executor
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from dropin.loops import Loops
 from released import runs, stored
 from shoal import cluster as clusters
 from shoal import job as jobs
+from shoal.errors import Notice
 
 WRITTEN = runs.HERE / "written"
 WENT_ON = json.loads((runs.HERE / "went_on.json").read_text())
@@ -58,3 +60,14 @@ def test_a_loop_goes_on_from_its_checkpoint(tmp_path: Path) -> None:
     finally:
         loops.close()
     assert found == [pytest.approx(losses, rel=1e-4) for losses in WENT_ON["loop"]]
+
+
+def test_a_job_file_that_init_has_written_loads_and_says_if_it_asks_for_a_removed_mode(tmp_path: Path) -> None:
+    file = tmp_path / "job.toml"
+    keys = 'grpo.csv_numbers = true\noptimizer.matrices = "by-place"\noptimizer.outer_step = "flattened"\n'
+    file.write_text(f"data.rendering = 3\ncompress.compact_gradients = false\n{keys}")
+    with warnings.catch_warnings(action="error"):
+        job = jobs.load(file)
+    file.write_text(f"data.rendering = 2\n{keys}")
+    with pytest.warns(Notice, match=r"job\.toml:1: data\.rendering: this setting is gone"):
+        assert jobs.load(file) == job == jobs.Job(folder=str(tmp_path))

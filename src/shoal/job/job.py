@@ -14,6 +14,7 @@ from typing import Any, Self
 from pydantic import BaseModel, Field, PrivateAttr, ValidationError, model_validator
 
 from shoal.errors import UserError
+from shoal.job import migrations
 from shoal.job.adapters import continuing, is_adapter
 from shoal.job.data import Data, is_private
 from shoal.job.model import Model
@@ -262,6 +263,7 @@ def load(path: str | Path, overrides: Sequence[str] = ()) -> Job:
 
 def from_source(source: Source) -> Job:
     """Build the job from a parsed file. Errors as for `load`."""
+    source = migrations.job_source(source)
     job = source.validate(Job)
     folder = Path(source.file).parent / (job.folder if "folder" in job.model_fields_set else ".")
     if job.model.pretrained is not None and is_adapter(adapter := folder.resolve() / job.model.pretrained):

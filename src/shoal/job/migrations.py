@@ -9,11 +9,13 @@ from __future__ import annotations
 import copy
 import json
 import re
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeIs
 
+from shoal.errors import Notice
 from shoal.job.model import NEXT_TOKEN
 from shoal.job.paths import without_local_keys
 from shoal.utils import registry
@@ -23,13 +25,14 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 type Table = dict[str, Any]
-REMOVED_KEYS = (
-    ("data", "rendering"),
-    ("grpo", "csv_numbers"),
-    ("optimizer", "outer_step"),
-    ("optimizer", "matrices"),
-    ("compress", "compact_gradients"),
-)
+REMOVED_KEYS = {
+    ("data", "rendering"): 3,
+    ("grpo", "csv_numbers"): True,
+    ("optimizer", "outer_step"): "flattened",
+    ("optimizer", "matrices"): "by-place",
+    ("compress", "compact_gradients"): False,
+}
+"""Key → its value for what every run now does."""
 REMOVED_TRANSPORTS = ("in-process", "torch-distributed")
 RENAMED_MESSAGES = {"shard-written": "checkpoint-whole", "replica-piece": "replica-shard"}
 OTHER_TOKENS = "other_tokens"
@@ -38,6 +41,23 @@ _PLAN = "plan.json"
 _FEED_FORWARD = ("gate_proj", "up_proj", "down_proj")
 _EXPERT_MATRICES = (*_FEED_FORWARD, "gate_up_proj", "w1", "w2", "w3")
 _ADAPTED = re.compile(r"base_model\.model\.(.+?)(?:\.base_layer)*\.lora_(?:embedding_)?[AB]\.")
+
+
+def job_source(source: Source) -> Source:
+    """A user's job without the removed keys, which ``shoal init`` has written into every job file.
+
+    Warns:
+        Notice: one of them asks for what is gone.
+    """
+    for (table, key), current in REMOVED_KEYS.items():
+        if (value := source.value((table, key))) is None:
+            continue
+        if value != current:
+            error = source.error((table, key), "this setting is gone, and is ignored", hint="delete it")
+            warnings.warn(error.report(), Notice, stacklevel=2)
+        others = {name: each for name, each in source.raw[table].items() if name != key}
+        source = replace(source, raw={**source.raw, table: others})
+    return source
 
 
 def stored_source(path: str | Path) -> Source:
