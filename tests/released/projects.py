@@ -75,7 +75,7 @@ def go_on(name: str, scratch: Path) -> dict[str, Any]:
         (run,) = Path("stored", name).glob("*/1")
         said = {"replay": command("replay", run), "explain": command("explain", run)}
         exported = {}
-        for how in ([], ["--merge", "--dtype=float32"])[: 1 + RUNS[name].adapted]:
+        for how in ([], ["--merge"])[: 1 + RUNS[name].adapted]:
             out = Path("export" + "".join(how[:1]))
             said[out.name] = command("export", run, f"--out={out}", *how)
             exported |= {str(file): tensor_summary(file) for file in out.glob("*.safetensors")}

@@ -37,6 +37,8 @@ REMOVED_TRANSPORTS = ("in-process", "torch-distributed")
 RENAMED_MESSAGES = {"shard-written": "checkpoint-whole", "replica-piece": "replica-shard"}
 OTHER_TOKENS = "other_tokens"
 """In a checkpoint's metadata: its corpus was tokenised by other rules, so its digest may differ for the same data."""
+UNROUNDED_EXPORT = "unrounded_export"
+"""In a checkpoint's metadata: by default, its whole model is not rounded to the dtype of the base model."""
 _PLAN = "plan.json"
 _FEED_FORWARD = ("gate_proj", "up_proj", "down_proj")
 _EXPERT_MATRICES = (*_FEED_FORWARD, "gate_up_proj", "w1", "w2", "w3")
@@ -106,7 +108,8 @@ def manifest_meta(stored: Mapping[str, Any], checkpoint: Path) -> Table:
     settings = stored.get("trained_by")
     if not _is_earlier(settings):
         return dict(stored)
-    return {**stored, "trained_by": _trained_by(settings, checkpoint), OTHER_TOKENS: _has_other_tokens(settings)}
+    traits = {OTHER_TOKENS: _has_other_tokens(settings), UNROUNDED_EXPORT: _has_legacy_kernels(settings["model"])}
+    return {**stored, "trained_by": _trained_by(settings, checkpoint), **traits}
 
 
 def shard_meta(stored: Mapping[str, Any], checkpoint: Path) -> Table:

@@ -10,7 +10,8 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 
 from pydantic import BaseModel
 
-from released import names
+from shoal.job import Job
+from shoal.utils import schema
 
 RECORDS = {
     "greeting": "transport.peering.admission:Greeting",
@@ -58,7 +59,7 @@ def classes() -> dict[str, type]:
 def outlines() -> dict[str, str]:
     """Each field of each record → its type and default; and each table of the job that a host serves → its keys."""
     found = {f"{name}: {field}": text for name, kind in classes().items() for field, text in fields(kind)}
-    return found | {name: " ".join(sorted(table.keys)) for name, table in names.tables() if name.startswith("job")}
+    return found | {f"job {table.header}".strip(): " ".join(sorted(table.keys)) for table in schema.tables(Job)}
 
 
 def fields(kind: type, outer: tuple[type, ...] = ()) -> Iterator[tuple[str, str]]:

@@ -30,6 +30,7 @@ from shoal.data.hub_datasets.names import origins_of
 from shoal.data.records.system_prompts import system_prompt_of
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
+from shoal.job.migrations import UNROUNDED_EXPORT
 from shoal.mixing import traits_of
 from shoal.mixing._shared import is_personal
 from shoal.mixing.federated import GLOBAL, Options
@@ -177,6 +178,8 @@ def export(
     if dtype is not None and (adapter_only or layout != "huggingface"):
         hint = "add --merge" if adapter_only else "add --layout huggingface"
         raise UserError("it applies only to a whole Hugging Face model", key="--dtype", hint=hint)
+    if dtype is None and saved.meta.get(UNROUNDED_EXPORT) and job.run.precision != "float64":
+        dtype = torch.float32
     embeddings = "vocab_size" in job.model.args and job.model.pretrained is not None
     embeddings |= any(name in saving.EMBEDDINGS for name in job.model.adapt.targets or ())
     job = published.pinned(job, weights=embeddings or not adapter_only)
