@@ -64,7 +64,7 @@ def test_flows_without_a_limit_take_no_time() -> None:
 
 
 def test_categories_name_what_is_shared() -> None:
-    underlay = underlay_of(flat(3, hosts=[0, 0, 1], up=3e5, down=8e5, memory_bandwidth=1e15))
+    underlay = underlay_of(CLUSTERS["hosts"], ["p0000", "p0001", "p0002"])
     found = {category.name: category for category in underlay.categories}
     assert found["up h0000"].flows == {("p0000", "p0002"), ("p0001", "p0002")}
     assert found["up h0000"].bytes_per_s == 3e5 and found["down h0001"].bytes_per_s == 8e5

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import math
-from itertools import permutations
+from collections.abc import Sequence
 
 from shoal.cluster import Cluster
 from shoal.topology import Category, Underlay
 
 
-def underlay_of(cluster: Cluster) -> Underlay:
-    """The flows among all devices, grouped by the resources that they share in `FluidNetwork`."""
+def underlay_of(cluster: Cluster, peers: Sequence[str] | None = None) -> Underlay:
+    """The flows among `peers` (default: all devices), grouped by the resources that they share in `FluidNetwork`."""
+    peers = cluster.peers if peers is None else peers
     flows: dict[str, set[tuple[str, str]]] = {}
     capacity: dict[str, float] = {}
-    for src, dst in permutations(cluster.peers, 2):
-        for name, bytes_per_s in ways(cluster, src, dst).items():
-            flows.setdefault(name, set()).add((src, dst))
-            capacity[name] = bytes_per_s
+    for src in peers:
+        for dst in peers:
+            if src != dst:
+                for name, bytes_per_s in ways(cluster, src, dst).items():
+                    flows.setdefault(name, set()).add((src, dst))
+                    capacity[name] = bytes_per_s
     return Underlay(
         Category(name=name, bytes_per_s=capacity[name], flows=frozenset(found)) for name, found in sorted(flows.items())
     )
