@@ -53,6 +53,7 @@ def library() -> Any:
     constants = huggingface_hub.constants
     constants.HF_HUB_DISABLE_SYMLINKS_WARNING = True  # a paragraph on every Windows; copies work too
     constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, LONGEST_TIMEOUT_S)
+    os.environ.setdefault("HF_XET_CLIENT_READ_TIMEOUT", f"{SILENCE_S:.0f}s")  # it tries six times, for 300 s by default
     return huggingface_hub
 
 
