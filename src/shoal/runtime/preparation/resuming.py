@@ -76,13 +76,15 @@ def found(
     errors = list[UserError]()
     for folder in stored_folders(runs, place.name, world):
         stored = stored_job(folder)
-        if stored is None:
-            candidates += [Request(job=place, folder=folder)] * (world_of(folder) == world)
-        elif is_wanted(stored):
+        is_own = world_of(folder) == world
+        if stored is None and is_own:
+            candidates.append(Request(job=place, folder=folder))
+        elif stored is not None and is_wanted(stored):
             try:
                 candidates.append(_continued(folder, stored, source, command, world, base=place.base))
             except UserError as error:
-                errors += [error] * (world_of(folder) == world and world_change.has_saved(folder))
+                if is_own and world_change.has_saved(folder):
+                    errors.append(error)
     if errors and not any(each.has_checkpoint for each in candidates):
         raise errors[0]
     continued = world_change.continued([each.folder for each in candidates if each.folder])
@@ -152,10 +154,12 @@ def _continued(
     else:
         job = from_source(replace(merged, raw={**merged.raw, "folder": str(base)}))
         job = relocation.with_copies(job, folder, given=_local_keys(changed)).with_inputs(None)
-    omitted = [key for key in before.typed if source.value(toml.key_path(key)) is None or _differs(key, before, source)]
-    omits = any(_is_within(key, _TRAINING_KEYS) for key in omitted)
+    given = update.given
+    if "cluster" in changed and "cluster" not in command.options:  # the key replaces an earlier --cluster
+        given = replace(given, options={**given.options, "cluster": ""})
+    omits = _omits_settings(before, source)
     return Request(
-        job=job, given=update.given, folder=folder, stored=stored, changed=changed, omits_settings=omits, moves=moves
+        job=job, given=given, folder=folder, stored=stored, changed=changed, omits_settings=omits, moves=moves
     )
 
 
@@ -168,10 +172,13 @@ def _with_written_steps(source: Source, stored: Job | None, folder: RunFolder) -
     return source.overridden([f"run.steps={steps}"]) if stored.run.steps <= done < steps else source
 
 
-def _differs(key: str, before: Given, source: Source) -> bool:
-    """Whether the job file in `source` has another value than the one that was typed `before`."""
-    path = toml.key_path(key)
-    return source.flag(path) is None and source.value(path) != before.typed[key]
+def _omits_settings(before: Given, source: Source) -> bool:
+    """Whether `source` neither types nor writes one of the `_TRAINING_KEYS` that were typed `before`."""
+    for key, value in before.typed.items():
+        path = toml.key_path(key)
+        if _is_within(key, _TRAINING_KEYS) and source.flag(path) is None and source.value(path) != value:
+            return True
+    return False
 
 
 def _checked(chosen: Request, world: World, *, names_data: bool) -> Request:
