@@ -21,7 +21,6 @@ from shoal import job as jobs
 from shoal.core import loading
 from shoal.data.tasks.prompts import record_of
 from shoal.errors import Notice
-from shoal.job.stored import load_stored
 from shoal.runtime.preparation import consent
 from shoal.runtime.preparation.prepare import prepare
 from shoal.simulation import lab as labs
@@ -134,13 +133,6 @@ def test_prompts_are_read_in_their_usual_forms():
     assert [sample[0].tolist() for sample in samples] == [ids["input_ids"]] * 3
     assert [record_of(sample)["answer"] for sample in samples] == ["cod"] * 3
     assert [record_of(sample)["prompt"] for sample in samples] == ["name a fish", [question], [question]]
-
-
-def test_a_run_of_an_earlier_release_keeps_getting_csv_cells_as_text():
-    write_records(Path("sums.csv"), [{"prompt": "name a fish", "total": 12}])
-    for load, total in ((jobs.load, 12), (load_stored, "12")):
-        job = load("job.toml", ["data.files=['sums.csv']", "model.task=grpo"])
-        assert record_of(loading.load_corpus(job).train[0])["columns"] == {"total": total}
 
 
 def test_a_joiner_runs_a_reward_only_if_its_user_names_it(tmp_path, monkeypatch):

@@ -51,7 +51,7 @@ def test_no_value_is_looked_at(monkeypatch: pytest.MonkeyPatch, name: str) -> No
     """A tensor that has only a shape cannot be looked at, nor brought together with one of the host."""
     patch(monkeypatch, "seed_of", lambda generator: 5)
     patch(monkeypatch, "uniform", lambda like, generator: torch.rand_like(like))
-    patch(monkeypatch, "sent", lambda x, device: torch.empty(x.shape, device=device))
+    patch(monkeypatch, "to_device", lambda x, device: torch.empty(x.shape, device=device))
     codec = parse(name)
     with NoCopies():
         for dtype in DTYPES:

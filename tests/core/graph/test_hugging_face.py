@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from core.graph.test_exact import by_parts, plainly, same
 from shoal.core.graph.operators.capture import Captured, capture
+from shoal.core.graph.operators.trace import is_random
 from shoal.errors import UserError
 from shoal.models import build, losses
 from soak import some
@@ -85,7 +86,8 @@ def test_a_model_cut_anywhere_gives_the_plain_gradients(kind: str, data: st.Data
 def test_dropout_stays_and_does_not_depend_on_the_cut(kind: str) -> None:
     model = made(kind)
     captured_pass = capture(model, LOSS[kind], batch(2))
-    assert len(captured_pass.random) >= 5
+    trace = captured_pass._trace
+    assert sum(is_random(trace.nodes[name]) for name in trace.ops) >= 5
     count = len(captured_pass.graph.layers)
     whole = copy.deepcopy(model)
     cut = copy.deepcopy(model)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from shoal.errors import UserError
-from shoal.job import Job
+from shoal.job import Job, migrations
 from shoal.runtime.loop.resume_checks import refuse_other_job, trained_by
 
 pytestmark = pytest.mark.system
@@ -23,13 +24,14 @@ FRIEND = {
 
 
 def with_paths(tables: dict[str, Any]) -> dict[str, Any]:
-    """The settings as release 0.2.0 stored them."""
+    """The settings that release 0.2.0 has stored, as they are read."""
     job = Job.model_validate(tables)
     settings = trained_by(job)
     settings["data"] = job.data.model_dump(mode="json", exclude={"min_members"})
     settings["model"]["pretrained"] = job.model.pretrained
     settings["model"]["adapt"]["initial"] = job.model.adapt.initial
-    return settings
+    settings["data"]["rendering"] = 2
+    return migrations.shard_meta({"job": settings}, Path("run"))["job"]
 
 
 def test_a_checkpoint_records_the_same_settings_on_every_machine() -> None:
