@@ -182,7 +182,7 @@ def test_a_time_or_tokens_set_the_length_of_a_resumed_pretraining(
     assert job_of(first) == before and [path.name for path in Path("runs/books").iterdir()] == ["1"]
 
     Path(first["folder"], "given.toml").unlink()
-    with pytest.warns(Notice, match="--time: the run has not recorded its own"):
+    with pytest.warns(Notice, match="--time is taken for the one"):
         assert shoal(*PRETRAIN, "--time=1h", "--resume", "--dry-run").status == 0
 
 

@@ -128,11 +128,12 @@ def _continued(spec: LaunchSpec, source: PretrainSource, request: Request, dial:
     options = request.given.options
     has_new_timing = any(options.get(name) != before.options.get(name) for name in TIMING_OPTIONS)
     time_s = dial.time_s if has_new_timing else None
-    if time_s is not None and not before.file:
-        text = "--time: the run has not recorded its own, so it keeps its length; to change that, type another time"
-        warnings.warn(text, Notice, stacklevel=2)
+    lengths = _typed_lengths(spec, source)
+    if time_s is not None and "time_s" not in before.options and (lengths or not before.file):
+        text = "--time is taken for the one that has chosen the run's model, which did not record it"
+        warnings.warn(f"{text}; to change the length, type another time alone", Notice, stacklevel=2)
         time_s = None
-    if time_s is not None and time_s != before.options.get("time_s") and (lengths := _typed_lengths(spec, source)):
+    if time_s is not None and time_s != before.options.get("time_s") and lengths:
         problem = f"the run keeps its model, and {lengths[0]} sets its length"
         raise UserError(problem, key="--time", value=source.time, hint="leave one of them out")
     if dial.tokens is not None:
@@ -143,7 +144,7 @@ def _continued(spec: LaunchSpec, source: PretrainSource, request: Request, dial:
         machines = _Machines.of(spec, options)
         with phase(emit, "timing a step"):
             step_s = machines.step_time(Draft(request.given.source), recipe)
-        if time_s is not None and not _typed_lengths(spec, source):
+        if time_s is not None and not lengths:
             request = continuation.with_length(request, filling(time_s, recipe, step_s).steps, "--time", source.time)
         steps_left = max(0, request.job.run.steps - continuation.steps_done(request))
         expectation = machines.expectation(run_seconds(steps_left, step_s))

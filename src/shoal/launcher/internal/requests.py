@@ -71,6 +71,7 @@ def repeated(
         if not stored_jobs:
             return None
         inputs = {name: table for name, table in typed.source.raw.items() if name in ("model", "data", "grpo")}
+        inputs["model"] = {key: value for key, value in inputs.get("model", {}).items() if key != "adapt"}
         choose_files(typed, Draft(Source(raw=inputs)).any_job(), stored_jobs)
     values = {setting.key: setting.value for setting in typed.settings()} | {"run.serve": spec.serve or None}
     source = Source(raw={"folder": str(Path.cwd())}).overridden(as_overrides(values))
