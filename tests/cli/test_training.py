@@ -16,8 +16,8 @@ pytestmark = pytest.mark.system
 
 Shoal = Callable[..., Any]
 
-FILES = [".gitignore", "checkpoints", "cluster.toml", "events", "inputs", "job.toml", "metrics.jsonl", "plan.json"]
-FILES += ["given.toml", "spans", "summary.json", "timeline.json"]
+FILES = [".gitignore", "checkpoints", "cluster.toml", "events", "given.toml", "inputs", "job.toml", "metrics.jsonl"]
+FILES += ["plan.json", "spans", "summary.json", "timeline.json"]
 BROKEN_LOSS = """
 import torch
 def loss(model, batch):
