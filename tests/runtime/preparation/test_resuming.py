@@ -8,13 +8,15 @@ from pathlib import Path
 
 import pytest
 
+from resumed_jobs import mark_as_saved
 from runtime.members.test_hosting import job
+from shoal.analysis.predict import settle
 from shoal.core.loading import load_corpus
 from shoal.errors import Notice, UserError
 from shoal.runtime.members.hosting import begin
 from shoal.runtime.members.joining import prepare_alone
 from shoal.runtime.members.reachability import Reach
-from shoal.runtime.preparation.prepare import Prepared, read
+from shoal.runtime.preparation.prepare import Prepared, prepare, read
 from shoal.runtime.worker import RunFolder
 
 __all__ = ["job"]
@@ -117,3 +119,21 @@ def test_a_private_run_that_has_moved_takes_no_other_file_of_the_same_name(host:
     with pytest.raises(UserError, match=r"is not the data that it had; .* --data PATH"):
         prepare_alone(RunFolder(moved), **options)
     assert prepare_alone(RunFolder(moved), data=["clean.txt"], **options).job.data.files == [f"{tmp_path}/clean.txt"]
+
+
+@pytest.mark.parametrize(
+    ("alone", "hosted", "name"),
+    [
+        ((), ("mixing.period=2",), "adaptive"),
+        (("mixing.policy=lossless",), (), "adaptive"),
+        (("mixing.name=all-reduce",), (), "all-reduce"),
+    ],
+)
+def test_a_run_that_is_hosted_later_synchronises_as_a_new_one_would(
+    job: Path, alone: tuple[str, ...], hosted: tuple[str, ...], name: str
+) -> None:
+    runs = job.parent / "runs"
+    mark_as_saved(prepare(job, runs=runs, overrides=alone, workers=1, settle=settle).folder)
+    resumed = begin(job, label="host", runs=runs, overrides=hosted, resume=True)
+    assert resumed.resume and resumed.job.mixing.name == name
+    assert resumed.job.mixing == begin(job, label="host", runs=runs, overrides=[*alone, *hosted]).job.mixing

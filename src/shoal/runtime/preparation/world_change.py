@@ -43,9 +43,10 @@ def reopened(job: Source, given: Given) -> Source:
     """A stored `job` without what its former world has chosen. What the user has `given` stays."""
     mixing = job.value(("mixing",)) or {}
     paths = [toml.key_path(key) for key in REOPENED]
+    is_plain_adaptive = mixing.get("name") == ADAPTIVE and mixing.keys() <= {"name", "bucket"}
     if "policy" in mixing:
         paths += [("mixing", key) for key in mixing if key != "policy"]
-    elif mixing.get("name") in (Mix().name, ADAPTIVE) and mixing.keys() <= {"name", "bucket"}:
+    elif mixing.get("name") == Mix().name or is_plain_adaptive:  # options of the latter need it, also alone
         paths += [("mixing", "name"), ("mixing", "bucket")]
     if job.value(("run", "precision")) == "float64":  # no default, and the type of the checkpoint's tensors
         paths.remove(("run", "precision"))
