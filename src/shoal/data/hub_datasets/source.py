@@ -9,6 +9,7 @@ import logging
 import posixpath
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
@@ -28,6 +29,9 @@ ANSWER_S = 10.0
 """Deadline for the Hub's first answer. It is short, because the name may be a misspelt path."""
 _SETTINGS = {"HF_UPDATE_DOWNLOAD_COUNTS": False, "STREAMING_OPEN_MAX_RETRIES": 4, "STREAMING_READ_MAX_RETRIES": 4}
 """Of `datasets`. It would report the dataset's name to another host, and repeat the Hub library's backoff 20 times."""
+_UNWINDING_S = 1.0
+"""For Arrow's threads to leave Python after their reads were aborted. One that still needs the interpreter when it
+shuts down hangs, and Arrow waits for it. Arrow has no call that waits for them sooner."""
 _FIRST_WITHOUT_SCRIPTS = 4
 """The release of `datasets` from which on it cannot run a dataset's code."""
 
@@ -225,9 +229,11 @@ def _abortable_reads() -> Iterator[None]:
     file_class = hub_requests.library().HfFileSystemFile
     read = file_class.read
     aborted = threading.Event()
+    has_read = threading.Event()
     reading = threading.Lock()
 
     def read_until_aborted(file: Any, length: int = -1) -> bytes:
+        has_read.set()
         cancellation.watch(aborted)
         with reading:
             cancellation.check()
@@ -239,7 +245,10 @@ def _abortable_reads() -> Iterator[None]:
     except BaseException:
         aborted.set()
         with reading:  # the present read has ended
-            raise
+            pass
+        if has_read.is_set():
+            time.sleep(_UNWINDING_S)
+        raise
     finally:
         file_class.read = read
 
