@@ -2,6 +2,7 @@
 
     python benchmarks/pretraining_club.py                   sixteen RTX 4090s; about three minutes of one core
     python benchmarks/pretraining_club.py --members 8 --card 3060 --notes
+    python benchmarks/pretraining_club.py --members 30 --decision    only the CPU time of one decision
 
 The job and its plan are those of `shoal worth --size 560M`. The host begins alone with the whole corpus, and all
 friends arrive at once. The workers' own code runs with its defaults, and chooses its method. Uplinks carry 20 Mbit/s,
@@ -13,6 +14,8 @@ the last member has begun to train. The script fails below `LEAST_COMPUTING`, or
 `LATEST_START_S`.
 
 Result: all sixteen RTX 4090s train after 34 minutes, and compute for 99.5 % of the time, at a period of 16.
+
+With `--decision`, the members have the `MIXED_SPEEDS` of the card in turn. One decision for thirty takes 0.5 s of CPU.
 """
 
 from __future__ import annotations
@@ -20,10 +23,12 @@ from __future__ import annotations
 import argparse
 import math
 import sys
+import time
 from collections import Counter, defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import cycle
 from typing import Any
 
 from shoal.analysis.predict.worth import Homes
@@ -32,6 +37,10 @@ from shoal.core import resolution
 from shoal.core.world import Peer, Work, World
 from shoal.data.shards import Index
 from shoal.job import Job
+from shoal.runtime.elastic.replicas.member_state import MemberState
+from shoal.runtime.elastic.replicas.rules import ReplicaRules
+from shoal.runtime.elastic.reports import Compute, MemberLinks, MemberReport
+from shoal.runtime.preparation.arrangement import Arrangement
 from shoal.runtime.preparation.choices.draft import Draft
 from shoal.runtime.preparation.pretraining import scaling
 from shoal.runtime.preparation.pretraining.settings import recipe_for, stand_in
@@ -49,6 +58,8 @@ PARAMETERS = 560e6
 UPLINK_BYTES_PER_S = 2.5e6
 BLOCK_TOKENS = 12.6e6
 """Of 24 shards with 2 MiB of text each, which a corpus of this size gets."""
+MIXED_SPEEDS = (1.0, 0.5, 0.7, 0.25)
+LATENCY_S = 0.02
 ARRIVAL_S = 5.0
 POLL_S = 5.0
 ROUNDS = 4
@@ -119,7 +130,7 @@ def corpus_of(job: Job) -> Index:
     )
 
 
-def simulate(members: int, card_name: str, overrides: list[str], *, shows_notes: bool) -> Observer:
+def hosted_on(card_name: str, overrides: list[str]) -> tuple[Homes, Arrangement]:
     given = Draft(Source.parse('name = "pretrain"', file="", overrides=overrides))
     card = named_card(card_name, key="--card")
     with resolution.resolving():
@@ -127,8 +138,29 @@ def simulate(members: int, card_name: str, overrides: list[str], *, shows_notes:
         hosted = homes.alone(card, homes.job.model.adapt.frozen)
     if hosted is None:
         sys.exit(f"the model does not fit an {card.name}")
+    return homes, hosted
+
+
+def decision_s(members: int, hosted: Arrangement) -> float:
+    """The CPU time of the first decision."""
+    peers = device_names(members)
+    reports = {
+        peer: MemberReport(
+            held=MemberState(met=(0,) * len(hosted.plan.blocks)),
+            compute=Compute(machine=peer, speed=share * hosted.replicas[0].speed, micro=hosted.job.batch.micro),
+            links=MemberLinks(near={other: (LATENCY_S, UPLINK_BYTES_PER_S) for other in peers if other != peer}),
+        )
+        for peer, share in zip(sorted(peers), cycle(MIXED_SPEEDS))
+    }
+    began = time.process_time()
+    ReplicaRules(hosted.job, hosted.plan).choose(reports, None)
+    return time.process_time() - began
+
+
+def simulate(members: int, card_name: str, overrides: list[str], *, shows_notes: bool) -> Observer:
+    homes, hosted = hosted_on(card_name, overrides)
     job = hosted.job
-    cluster = homes.cluster([card] * members)
+    cluster = homes.cluster([named_card(card_name, key="--card")] * members)
     host, *friends = device_names(members)
     index = corpus_of(job)
     observer = Observer(members, Wire(job.run.peer_deadline))
@@ -167,7 +199,12 @@ def main() -> None:
     parser.add_argument("--card", default="4090")
     parser.add_argument("--set", action="append", default=[], help="a key of the job, as KEY=VALUE")
     parser.add_argument("--notes", action="store_true", help="show the host's notes")
+    parser.add_argument("--decision", action="store_true", help="only time one decision for mixed cards")
     options = parser.parse_args()
+    if options.decision:
+        _, hosted = hosted_on(options.card, options.set)
+        print(f"one decision for {options.members} members takes {decision_s(options.members, hosted):.2f} s of CPU")
+        return
     run = simulate(options.members, options.card, options.set, shows_notes=options.notes)
     if math.isinf(run.ended_s):
         sys.exit(f"not all members trained within {clock(LONGEST_S)}")

@@ -28,6 +28,7 @@ class Sizes:
         self.blocks = blocks
         self.numel = sum(piece.numel for spec in blocks for piece in spec.slices)
         self._known: dict[str, list[int]] = {}
+        self._totals: dict[str, int] = {}
 
     def of_blocks(self, codec: str) -> list[int]:
         if codec not in self._known:
@@ -44,7 +45,9 @@ class Sizes:
         return flops_per_element(self.blocks) * self.numel
 
     def total(self, codec: str) -> int:
-        return sum(self.of_blocks(codec))
+        if codec not in self._totals:
+            self._totals[codec] = sum(self.of_blocks(codec))
+        return self._totals[codec]
 
 
 @dataclass(frozen=True, kw_only=True)

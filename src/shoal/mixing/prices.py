@@ -19,7 +19,7 @@ from shoal.mixing._flattening import FLOPS_SHARE
 from shoal.mixing._lookups import lookup_bytes, sends_head_early
 from shoal.mixing._spares import window_of
 from shoal.mixing.agreed import OVERLAP
-from shoal.mixing.group_links import Group, Network, Sizes
+from shoal.mixing.group_links import Group, Hop, Network, Sizes
 from shoal.mixing.group_rule import SMALLEST_GROUP, outer_momentum
 from shoal.mixing.loss_costs import CODECS, steps_per_exact_step
 from shoal.utils.text import plural
@@ -80,6 +80,10 @@ class Method(ABC):
     @abstractmethod
     def step_s(self, group: Group) -> float:
         """The time of a step, with its waits for the network."""
+
+    @abstractmethod
+    def busy_s(self, group: Group) -> float:
+        """The time for which a step occupies the busiest link. It is a lower bound of `step_s`, and cheap."""
 
     @abstractmethod
     def sent_bytes(self, sizes: Sizes, workers: int) -> float:
@@ -156,7 +160,7 @@ class Gradients(Method):
     def step_s(self, group: Group) -> float:
         network = group.network
         is_one_machine = len(network.machines) == 1
-        hop = network.workers if is_one_machine else network.heads
+        hop = _summing_hop(network)
         chunks = 1 if self.hops == 1 else hop.count
         byte_s = hop.all_reduce_s(1.0, self.hops)
         total = group.sizes.total(self.codec)
@@ -165,9 +169,14 @@ class Gradients(Method):
         hidden = ((1 - ready) * group.last_pass_s for ready, _ in transfers)
         exposed_s = max(0.0, *(nbytes * byte_s - early for nbytes, early in zip(queued, hidden, strict=True)))
         sum_s = self.hops * hop.latency_s + exposed_s + (0.0 if is_one_machine else _collecting_s(network, group.sizes))
-        busy_s = total * (byte_s + hop.spares_byte_s / chunks)
+        busy_s = self.busy_s(group)
         slowed_s = group.compute_s + total * hop.handling_byte_s * self.hops / chunks
         return max(slowed_s, sum_s, busy_s) if self.late else max(slowed_s + sum_s, busy_s)
+
+    def busy_s(self, group: Group) -> float:
+        hop = _summing_hop(group.network)
+        chunks = 1 if self.hops == 1 else hop.count
+        return group.sizes.total(self.codec) * (hop.all_reduce_s(1.0, self.hops) + hop.spares_byte_s / chunks)
 
     def sent_bytes(self, sizes: Sizes, workers: int) -> float:
         return sizes.total(self.codec) * (workers - 1) * (1 if self.hops == 1 else 2 / workers)
@@ -188,6 +197,10 @@ class Gradients(Method):
             else:
                 yield spec.head.ready, nbytes
                 yield spec.ready, lookup_bytes(spec)
+
+
+def _summing_hop(network: Network) -> Hop:
+    return network.workers if len(network.machines) == 1 else network.heads
 
 
 def _collecting_s(network: Network, sizes: Sizes) -> float:
@@ -245,10 +258,9 @@ class Deltas(Method):
             (2 * hop.latency_s + hop.all_reduce_s(dense_bytes) for hop in network.within_machines), default=0.0
         )
         slowed_s = group.compute_s + averaging_s + CODING_PASSES * dense_bytes * network.memory_byte_s
+        busy_s = self.busy_s(group)
         if not self._is_chunked(heads.count):
-            busy_s = nbytes * heads.all_byte_s / LINK_LOAD
             return max(slowed_s + nbytes * heads.handling_byte_s, busy_s, (heads.latency_s + busy_s) / OVERLAP)
-        busy_s = nbytes * heads.chunked_byte_s(self.owners) / LINK_LOAD
         bundle = self.bundle(group.sizes, heads.count)
         outer_s = self._outer_step_s(group)
         slowed_s += outer_s
@@ -260,6 +272,11 @@ class Deltas(Method):
             busy_s,
             under_way_s / shortest_overlap,
         )
+
+    def busy_s(self, group: Group) -> float:
+        heads = group.network.heads
+        byte_s = heads.chunked_byte_s(self.owners) if self._is_chunked(heads.count) else heads.all_byte_s
+        return group.sizes.total(SIGNS.name) / self.period * byte_s / LINK_LOAD
 
     def steps_per_exact_step(self, *, workers: float, steps: float, all_weights: bool) -> float:
         options = self.options

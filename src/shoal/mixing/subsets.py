@@ -3,6 +3,9 @@
 The planner runs it on the devices of a cluster file, and an elastic run on the measurements of its members. Replicas
 are ordered by their speeds and by their links, and the first k of each order are tried, for every k. This is a branch
 and bound: the subsets that compute fastest come first, and the search ends when computation alone would take too long.
+
+All subsets are tried with a few larger batches, and only the best ones with those in between. The number of trials
+therefore does not depend on the size of the batch.
 """
 
 from __future__ import annotations
@@ -24,9 +27,17 @@ MEMBER = 1.002
 """The minimum speed-up that a replica must bring to be given samples."""
 MANY = 8
 """More replicas than these are ordered by their links only where those differ clearly."""
+COARSE_GROWTH = 2.0
+FINE_GROWTH = 1.04
+"""The ratio between the batches that are tried for all subsets, and for the best ones."""
+FINALISTS = 3
+FINALIST_SLACK = 1.02
+"""The most subsets that count as the best, and how many times the lowest rank they may have."""
 
 Shares = Mapping[Peer, int]
 """Replica → its samples in a step. They add up to the batch times the *stride*, which need not be whole."""
+Trial = tuple[float, Sequence[Peer], float]
+"""Workers and a stride, after a rank that no candidate with them can beat."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,6 +56,10 @@ class Candidate:
     steps: float
 
     @property
+    def workers(self) -> list[Peer]:
+        return [peer for peer, share in self.shares.items() if share]
+
+    @property
     def cost_s(self) -> float:
         """Its time for the progress of one exact step, with the margin in favour of exact methods."""
         return self.step_s / self.group.stride * self.steps * self.method.margin
@@ -52,7 +67,7 @@ class Candidate:
     @property
     def rank(self) -> float:
         """The same with the margin in favour of few replicas."""
-        return self.cost_s * size_margin(self.group)
+        return self.cost_s * size_margin(len(self.group.shares))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,16 +117,20 @@ class SubsetSearch(ABC):
         """The methods that these replicas may use. Periods must ascend."""
 
     @abstractmethod
-    def _strides(self, workers: Sequence[Peer]) -> Sequence[float]:
-        """The numbers of the job's steps that `workers` may take at once; none if they are not to be tried."""
+    def _strides(self, workers: Sequence[Peer], growth: float) -> Sequence[float]:
+        """The numbers of the job's steps that `workers` may take at once, in about this ratio to each other; none if
+        they are not to be tried."""
 
     def _rank(self, candidate: Candidate) -> float:
         return candidate.rank
 
     def best(self) -> Candidate:
         """The candidate with the lowest rank; of equal ones, the first."""
-        *_, candidates = self.search()
-        return candidates[0]
+        coarse = sorted((best for best, *_ in self.search(slack=FINALIST_SLACK)), key=self._rank)
+        finalists = [*dict.fromkeys(tuple(sorted(each.workers)) for each in coarse)][:FINALISTS]
+        trials = self._trials(finalists, FINE_GROWTH)
+        fine = [best for best, *_ in self._ranked(self._divisions(trials), limit_s=self._rank(coarse[0]))]
+        return fine[-1] if fine else coarse[0]
 
     def search(self, *, below_s: float = math.inf, slack: float = 1.0) -> Iterator[list[Candidate]]:
         """The candidates of each division of the batch, in the order of their ranks.
@@ -120,8 +139,19 @@ class SubsetSearch(ABC):
             below_s: subsets are not tried if their computation alone takes this long.
             slack: candidates are left out if they rank this many times as high as an earlier one.
         """
-        limit_s = math.inf
-        for least_s, shares in self._divisions():
+        trials = self._trials(self._subsets(), COARSE_GROWTH)
+        return self._ranked(self._divisions(trials), below_s=below_s, slack=slack)
+
+    def _ranked(
+        self,
+        divisions: Iterable[tuple[float, Shares]],
+        *,
+        below_s: float = math.inf,
+        slack: float = 1.0,
+        limit_s: float = math.inf,
+    ) -> Iterator[list[Candidate]]:
+        """As `search`, for these `divisions` and the candidates that rank below `limit_s`."""
+        for least_s, shares in divisions:
             if least_s >= min(below_s, limit_s):
                 return
             ranked = [(self._rank(each), each) for each in self._candidates(shares, limit_s)]
@@ -144,7 +174,8 @@ class SubsetSearch(ABC):
             return {peer: each + (place < rest) for place, peer in enumerate(sorted(workers))}
         single_s = max((self.seconds(peer, 1) for peer in workers if self._has_fixed_cost(peer)), default=0.0)
         free_s = (1 + self.dead_band) * single_s
-        shares = dict.fromkeys(workers, 1)
+        sure_s = (batch - len(workers)) / sum(map(self.speed_of, workers))  # no division takes less
+        shares = {peer: self._samples_within(peer, sure_s) if sure_s > free_s else 1 for peer in workers}
 
         def with_one_more(peer: Peer) -> tuple[float, int, Peer]:
             share = shares[peer] + 1
@@ -152,7 +183,7 @@ class SubsetSearch(ABC):
             return (0.0, share, peer) if seconds <= free_s else (seconds, 0, peer)
 
         queue = sorted(map(with_one_more, workers))
-        for _ in range(batch - len(workers)):
+        for _ in range(batch - sum(shares.values())):
             *_, peer = queue[0]
             shares[peer] += 1
             heapq.heapreplace(queue, with_one_more(peer))
@@ -169,27 +200,37 @@ class SubsetSearch(ABC):
         """The steps that so many `effective_members` need for the progress of one exact step, in a run of `steps`."""
         return method.steps_per_exact_step(workers=members, steps=steps, all_weights=self.all_weights)
 
+    def _samples_within(self, peer: Peer, seconds: float) -> int:
+        """The most samples that a replica computes in this time, but at least one."""
+        samples = max(1, int(seconds * self.speed_of(peer)))
+        while samples > 1 and self.seconds(peer, samples) > seconds:
+            samples -= 1
+        return samples
+
     def _has_fixed_cost(self, peer: Peer) -> bool:
         return not math.isclose(self.seconds(peer, 1) * self.speed_of(peer), 1.0)
 
-    def _divisions(self) -> Iterator[tuple[float, Shares]]:
+    def _divisions(self, trials: Iterable[Trial]) -> Iterator[tuple[float, Shares]]:
         """The shares that are tried, each after a rank that neither they nor later ones can beat."""
-        for least_s, workers, stride in sorted(self._trials(), key=lambda trial: trial[0]):
+        for least_s, workers, stride in sorted(trials, key=lambda trial: trial[0]):
             yield least_s, self.balanced_shares(workers, stride)
 
-    def _trials(self) -> Iterator[tuple[float, tuple[Peer, ...], float]]:
-        """Workers and a stride, after a rank that no candidate with them can beat."""
-        for workers in self._subsets():
+    def _trials(self, subsets: Iterable[Sequence[Peer]], growth: float) -> Iterator[Trial]:
+        for workers in subsets:
             speeds = [self.speed_of(peer) for peer in workers]
             shared_s = self.batch / sum(speeds)
             members = round(effective_members(speeds))
             single_s = max(self.seconds(peer, 1) for peer in workers)
-            for stride in self._strides(workers):
-                least_s = max(shared_s, single_s / stride)
-                if stride > 1:
-                    method = Deltas(1, stride, momentum=1.0)  # no period or momentum has a lower price
-                    least_s *= method.margin * self._steps_with(method, members, self.run_steps)
-                yield least_s, workers, stride
+            for stride in self._strides(workers, growth):
+                least_s = max(shared_s, single_s / stride) * self._least_factor(members, stride)
+                yield least_s * size_margin(len(workers)), workers, stride
+
+    def _least_factor(self, members: float, stride: float) -> float:
+        """The lowest product of margin and price that any method has with this `stride`."""
+        if stride <= 1:
+            return 1.0
+        method = Deltas(1, stride, momentum=1.0)  # no period or momentum has a lower price
+        return method.margin * self._steps_with(method, members, self.run_steps)
 
     def _subsets(self) -> list[tuple[Peer, ...]]:
         """The first k replicas of each order. The largest subsets come first."""
@@ -201,9 +242,13 @@ class SubsetSearch(ABC):
         """One for each method that may rank below `limit_s`."""
         group = self.group(shares)
         members = effective_members(group.shares)
+        scale = size_margin(len(group.shares)) / group.stride
+        least_factor = scale * self._least_factor(members, group.stride)
         for method in self._methods(shares, group):
+            if least_factor * method.busy_s(group) >= limit_s:
+                continue
             steps = self._steps_with(method, members, self.run_steps)
-            factor = method.margin * steps / group.stride
+            factor = scale * method.margin * steps
             if factor * group.compute_s >= limit_s:
                 if group.stride > 1:  # only longer periods follow
                     return
@@ -211,9 +256,9 @@ class SubsetSearch(ABC):
                 yield Candidate(shares=shares, group=group, method=method, step_s=step_s, steps=steps)
 
 
-def size_margin(group: Group) -> float:
+def size_margin(workers: int) -> float:
     """The factor on a group's time that keeps out replicas which gain less than `MEMBER`."""
-    return 1 + (MEMBER - 1) * len(group.shares)
+    return 1 + (MEMBER - 1) * workers
 
 
 def _ascending(values: Mapping[Peer, float]) -> list[Peer]:

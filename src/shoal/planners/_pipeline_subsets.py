@@ -119,7 +119,7 @@ class PipelineSubsets(SubsetSearch):
         for start in [*starts.values()][:STARTS]:
             yield from self.link_orders(names, start)
 
-    def _strides(self, workers: Sequence[str]) -> Sequence[float]:
+    def _strides(self, workers: Sequence[str], growth: float) -> Sequence[float]:
         """A fixed run keeps the job's batch. Other planners place a single pipeline."""
         return [1] if len(workers) > 1 else []
 

@@ -157,7 +157,7 @@ def plan_of(job: Job) -> Plan:
         for k in range(BUCKETS)
     )
     return Plan(
-        routes=(Route(name=HOST, segments=(Segment(name="model", device=HOST),), share=BATCH),),
+        routes=(Route(name=HOST, segments=(Segment(name="model", device=HOST),), share=job.batch.size),),
         blocks=blocks,
         sync=(Sync(blocks=tuple(block.name for block in blocks), mixing=job.mixing.name, topology=None),),
         island={HOST: 0},

@@ -1,8 +1,9 @@
 """What a large group decides for a long job on an 8B model, with home uplinks."""
 
 from dataclasses import replace
-from itertools import pairwise
+from itertools import cycle, pairwise
 from random import Random
+from unittest import mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from shoal.cluster.pass_cost import PassCost
 from shoal.core.plan import BlockSpec, Costs, ParamSlice
 from shoal.data.block_leases import BlockOrder
 from shoal.data.shards import Index
+from shoal.mixing import subsets
 from shoal.mixing.prices import Deltas
 from shoal.runtime.elastic.decision import decide
 from shoal.runtime.elastic.replicas.member_state import MemberState
@@ -40,6 +42,7 @@ def decided(
     path=(),
     corpus=None,
     stocks=None,
+    least_s=LEAST_PASS_S,
 ):
     """`uplinks`, `speeds`: member → its own, as a share of the usual one. `states`: member → what it holds. `path`:
     the ends of a very slow one. `stocks`: member → what it has of the `corpus`."""
@@ -53,7 +56,7 @@ def decided(
     def report(peer):
         uplink = UPLINK_BYTES_PER_S * (uplinks or {}).get(peer, 1.0)
         sample_s = BATCH_S[card] / BATCH / (speeds or {}).get(peer, 1.0)
-        cost = PassCost(sample_s=sample_s, least_s=LEAST_PASS_S, micro=BATCH)
+        cost = PassCost(sample_s=sample_s, least_s=least_s, micro=BATCH)
         bandwidths = {other: uplink / 1000 if {peer, other} == {*path} else uplink for other in peers if other != peer}
         return MemberReport(
             held=(states or {}).get(peer, NEWCOMER),
@@ -83,6 +86,40 @@ def test_doubling_a_group_never_lowers_its_worth(card, steps):
 
 def test_32_slow_cards_are_worth_clearly_more_than_16():
     assert worth(32) > 1.25 * worth(16)
+
+
+def of_mixed_cards(members, batch):
+    """A step takes as long with any `batch`, and the uplinks make a larger one pay."""
+    speeds = dict(zip(device_names(members), cycle([share * batch / 32 for share in (1, 0.5, 0.7, 0.25)])))
+    settings = (f"batch.size={batch}", "batch.adjustable=true", "run.steps=5869")
+    uplinks = dict.fromkeys(speeds, 0.075)
+    return decided(members, "T4", *settings, speeds=speeds, uplinks=uplinks, least_s=0.0).order.choice
+
+
+def test_a_decision_does_not_cost_more_for_a_larger_batch():
+    def counts(batch):
+        with (
+            mock.patch.object(Tuner, "group", autospec=True, side_effect=Tuner.group) as divisions,
+            mock.patch.object(Tuner, "seconds", lambda *given: shares.append(None) or seconds(*given)),
+        ):
+            shares = []
+            assert of_mixed_cards(30, batch).stride > 1
+        return divisions.call_count, len(shares)
+
+    seconds = Tuner.seconds
+    divisions, shares = counts(512)
+    more_divisions, more_shares = counts(8192)
+    assert divisions < 600
+    assert more_divisions < 1.25 * divisions
+    assert more_shares < 1.25 * shares
+
+
+def test_the_few_batches_that_are_tried_lose_under_one_percent(monkeypatch):
+    choice = of_mixed_cards(16, 512)
+    monkeypatch.setattr(subsets, "COARSE_GROWTH", 1.0)
+    exhaustive = of_mixed_cards(16, 512)
+    assert exhaustive.stride > 1
+    assert choice.cost_s < 1.01 * exhaustive.cost_s
 
 
 def test_two_members_take_the_plain_mean_and_the_jobs_batch():

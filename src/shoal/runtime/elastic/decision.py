@@ -82,8 +82,6 @@ class LayoutRules[HeldT, OrderT](ABC):
         shared_code: as in `RunOptions`.
     """
 
-    is_slow = False
-    """Whether `choose` may take seconds."""
     block_order: BlockOrder | None = None
     """The order of the data blocks; None unless the members exchange the shards of a corpus."""
 

@@ -28,6 +28,7 @@ DECISION = "decision"
 ENDING = "ending"
 ROLES = "roles"
 """The kind of the event that records a decision."""
+DECIDING = Work("plan", slow=True)
 
 
 def digest(decision: Decision[Any] | None) -> str:
@@ -114,7 +115,7 @@ class EpochMeeting[HeldT, OrderT]:
         rules = self._layout.rules
         bypassed = self._members.bypassed
         choose: Callable[[], Decision[OrderT]] = partial(decide, reports, previous, rules, bypassed)
-        decision = await self._world.run(choose, Work("plan", slow=True)) if rules.is_slow else choose()
+        decision = await self._world.run(choose, DECIDING, timing=None if self._world.numeric else choose())
         self._world.event(
             ROLES,
             step=decision.step,

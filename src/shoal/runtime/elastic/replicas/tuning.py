@@ -22,7 +22,7 @@ from shoal.job import Job
 from shoal.mixing.group_links import Group
 from shoal.mixing.group_rule import SMALLEST_GROUP, effective_members
 from shoal.mixing.prices import ADAPTIVE, Method, allowed_methods
-from shoal.mixing.subsets import Candidate, Shares, size_margin
+from shoal.mixing.subsets import Candidate, Shares, Trial, size_margin
 from shoal.runtime.elastic.lapses import Intervals, lapses_per_s
 from shoal.runtime.elastic.replicas.bases import SNAPSHOT_CODEC
 from shoal.runtime.elastic.replicas.choice import Choice, Holders
@@ -142,7 +142,7 @@ class Tuner(StepTimes):
         """`shares` in the order of peers, with the other `members` as spares."""
         return {peer: shares.get(peer, 0) for peer in self.speeds if peer in shares or peer in members}
 
-    def _divisions(self) -> Iterator[tuple[float, Shares]]:
+    def _divisions(self, trials: Iterable[Trial]) -> Iterator[tuple[float, Shares]]:
         """The present shares come first. A host without samples is tried both as a spare and on standby."""
         holders = self.holders
         required = self.speeds.keys() if self.everyone else holders.required
@@ -152,7 +152,7 @@ class Tuner(StepTimes):
             has_data = {*present.workers} <= {*self._eligible}
             if has_source and has_data and fits_batch and present.stride <= self.most_stride:
                 yield 0.0, dict(present.shares)
-        for least_s, shares in super()._divisions():
+        for least_s, shares in super()._divisions(trials):
             kept = {*shares, *required}
             if kept.isdisjoint(holders.sources):
                 kept.update(holders.sources[:1])
@@ -182,11 +182,12 @@ class Tuner(StepTimes):
             return []
         return [*min(bandwidths, key=lambda ends: bandwidths[ends])]
 
-    def _strides(self, workers: Sequence[Peer]) -> list[float]:
-        """Those that give `workers` equal shares, and the whole ones, which members of unequal speeds can divide."""
+    def _strides(self, workers: Sequence[Peer], growth: float) -> list[float]:
+        """Those that give `workers` equal shares, and whole ones, which members of unequal speeds can divide."""
         most = self.batch * (self.most_stride if len(self.by_machine(workers)) >= SMALLEST_GROUP else 1)
-        sizes = {size for unit in (len(workers), self.batch) for size in range(unit, most + 1, unit)}
-        return [size / self.batch for size in sorted(sizes) if size >= max(len(workers), self.batch)]
+        least = max(len(workers), self.batch)
+        sizes = {size for unit in (len(workers), self.batch) for size in _multiples(unit, least, most, growth)}
+        return [size / self.batch for size in sorted(sizes)]
 
     # --------------------------------------------------------------------------------------------------- candidates
 
@@ -291,7 +292,7 @@ class Tuner(StepTimes):
             setup_s += self.sending_s(method.state_bytes(self.sizes), lacking)
             horizon = steps
         factor = self._steps_with(method, members, horizon)
-        cost_s = job_step_s * factor * size_margin(group) * (1 - waiting_steps / steps)
+        cost_s = job_step_s * factor * size_margin(len(group.shares)) * (1 - waiting_steps / steps)
         cost_s *= 1 + self._lapsing_share(shares, (1 + (period or 0)) * step_s)
         cost_s += (waiting_s + max(0.0, setup_s - FREE_S) + self.handover_s(shares)) / steps
         return Choice(
@@ -304,6 +305,14 @@ class Tuner(StepTimes):
             progress=1 / factor,
             setup_s=setup_s,
         )
+
+
+def _multiples(unit: int, least: int, most: int, growth: float) -> Iterator[int]:
+    """Multiples of `unit` from `least` to `most`, each about `growth` times the last."""
+    count = math.ceil(least / unit)
+    while count * unit <= most:
+        yield count * unit
+        count = max(count + 1, int(growth * count))
 
 
 def _with_margin(choice: Choice) -> float:
