@@ -194,3 +194,21 @@ def test_interrupted_periodic_work_is_repeated_unless_a_partition_completed_it()
     assert must_repeat([[False, True]])
     assert must_repeat([[False, True], [True]])
     assert not must_repeat([[False, False], [True]])
+
+
+def test_skipped_samples_are_not_drawn_with_or_without_a_trained_member() -> None:
+    new = MemberState(met=(0, 0, 0), skipped=Leases(90, ((0, 80),)))
+    assert plan_recovery({"n": new}, SIZES).leases == new.skipped
+    plan = plan_recovery({"a": at(12), "b": at(12), "c": at(12), "n": new}, SIZES)
+    assert (plan.leases, plan.again, plan.twice) == (Leases(90, ((72, 80),)), 0, 0)
+
+
+def test_skipped_samples_give_a_partition_no_weight() -> None:
+    """Member a has taken its 9 steps after a return that passed over 300 samples, with which b and c have trained."""
+    both = halves()
+    drawn = Drawn(leases=Leases(360), since=10, shares=((10, {"a": 6}),))
+    lines = {"x": 0, "y": 60, "w": 360}
+    both["a"] = at(19, line="w", lines=lines, drawn=drawn, skipped=Leases(360, ((0, 60),)))
+    plan = plan_recovery(both, SIZES)
+    assert plan.transfers[0].senders == {"a": 0.75, "b": 0.25}
+    assert (plan.leases, plan.again, plan.twice) == (Leases(414), 0, 0)

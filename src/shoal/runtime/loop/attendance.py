@@ -16,6 +16,26 @@ KEY = "attendance"
 """In the metadata of a shard or a checkpoint."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Furthest:
+    """The furthest step that a member has heard of.
+
+    Args:
+        generation: the number of the run's returns to a checkpoint. Steps of an earlier generation do not count.
+        holders: the members that have the model after that step.
+        step_s: the time that a step took them; 0.0 if unknown.
+    """
+
+    generation: int = 0
+    step: int = 0
+    holders: tuple[Peer, ...] = ()
+    step_s: float = 0.0
+
+    def __or__(self, other: Furthest) -> Furthest:
+        """The later of two records."""
+        return max(self, other, key=lambda each: (each.generation, each.step, each.holders, each.step_s))
+
+
 @dataclass(slots=True, kw_only=True)
 class Attendance:
     """One member's record.
@@ -37,6 +57,7 @@ class Attendance:
     hosts: tuple[Peer, ...] = ()
     work: dict[Peer, float] = field(default_factory=dict[Peer, float])
     work_to: int = 0
+    furthest: Furthest = Furthest()
 
     def add_members(self, peers: Iterable[Peer]) -> None:
         self.members = dict.fromkeys(peers, 0) | self.members
@@ -62,6 +83,10 @@ class Attendance:
             for peer, amount in flops.items():
                 self.work[peer] = self.work.get(peer, 0.0) + amount
 
+    def go_back(self, step: int, generation: int) -> None:
+        """The run has returned to the checkpoint of `step`, in its return number `generation`."""
+        self.furthest |= Furthest(generation=generation, step=step)
+
     def adopt_work(self, other: Attendance) -> None:
         """The model of the member with the record `other` replaces this one's."""
         self.work = dict(other.work)
@@ -83,6 +108,7 @@ class Attendance:
         """A member that was away has lower counts than those who stayed."""
         self.rounds = max(self.rounds, other.rounds)
         self.hosts = self.hosts or other.hosts
+        self.furthest |= other.furthest
         self.add_departures(other.departed)
         if other.work_to > self.work_to:
             self.adopt_work(other)

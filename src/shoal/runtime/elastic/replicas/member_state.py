@@ -19,7 +19,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, reduce
+from operator import or_
 
 from shoal.core.world import Peer
 from shoal.data import Drawn, Leases
@@ -94,6 +95,7 @@ class MemberState(LineageRecord):
         snapshot, received: the name of the base that is a snapshot, and the share of it that this member has.
         lag: the steps that its agreed weights lack because they were set back.
         dropped: the latest lineages that were abandoned for it, and are counted in `twice`.
+        skipped: as its completed samples, those that returns to a checkpoint have passed over.
         is_host: its user waits for the result.
         has_own_data: no other member can train on its samples, so its work counts after any split.
         is_doubted: its own parameters are not averaged; see `shoal.runtime.elastic.replicas.doubts`.
@@ -107,6 +109,7 @@ class MemberState(LineageRecord):
     received: float = 0.0
     lag: int = 0
     dropped: tuple[str, ...] = ()
+    skipped: Leases = field(default_factory=Leases)
     is_host: bool = False
     has_own_data: bool = False
     is_doubted: bool = False
@@ -173,9 +176,10 @@ def plan_recovery(
         local: whether the next epoch takes local steps. When local steps end, the members' models are averaged.
     """
     heads = _merging_heads(reports)
+    leases = _skipped(reports.values())
     if not heads:
         return RecoveryPlan(
-            transfers=(), leases=Leases(), lines={}, trunk=None, alone={}, kept={}, again=0, twice=0, late=()
+            transfers=(), leases=leases, lines={}, trunk=None, alone={}, kept={}, again=0, twice=0, late=()
         )
     abandoned = sides_of(reports)
     partitions = {line: abandoned.pop(line) for line in heads}
@@ -193,8 +197,7 @@ def plan_recovery(
     stays = local and uses_local_steps(reports)
     averaged = {report.line for report in reports.values() if report.line in heads and report.local and not stays}
     progress = {line: _sample_account(line, partition) for line, partition in partitions.items()}
-    weights = _merge_weights(partitions, {line: each.leases.seen for line, each in progress.items()})
-    leases = Leases()
+    weights = _merge_weights(partitions, {line: each.leases for line, each in progress.items()})
     for each in progress.values():
         leases |= each.leases
     continuing = [report for partition in partitions.values() for report in partition.values()]
@@ -299,8 +302,20 @@ def _since_split(side: Mapping[Peer, MemberState], other: Mapping[Peer, MemberSt
     shared = next(iter(other.values())).lines
     own = {line: start for line, start in report.lines.items() if line not in shared}
     durations = _durations(side.values())
-    samples = _sample_account(report.line, side).leases.seen - min(own.values())
+    samples = _samples_since(own, _sample_account(report.line, side).leases, side.values())
     return samples, sum(durations.get(line, 0.0) for line in own)
+
+
+def _samples_since(lines: Mapping[str, int], leases: Leases, reports: Collection[MemberState]) -> int:
+    """The samples on which the members of one lineage have trained since the first of these `lines` began."""
+    first = min(lines, key=lambda line: lines[line])
+    start = next((report.starts[first] for report in reports if first in report.starts), Leases(lines[first]))
+    skipped = _skipped(reports)
+    return (leases | skipped).seen - (start | skipped).seen
+
+
+def _skipped(reports: Iterable[MemberState]) -> Leases:
+    return reduce(or_, (report.skipped for report in reports), Leases())
 
 
 def _durations(reports: Iterable[MemberState]) -> dict[str, float]:
@@ -375,6 +390,7 @@ def _count_duplicates(partitions: Mapping[str, Mapping[Peer, MemberState]], head
         for report in partition.values()
         for name, start in report.starts.items()
     }
+    skipped = _skipped(report for partition in partitions.values() for report in partition.values())
     first, *others = partitions
     merged = [first]
     done = progress[first].leases
@@ -387,25 +403,26 @@ def _count_duplicates(partitions: Mapping[str, Mapping[Peer, MemberState]], head
         ]
         both = done & progress[line].leases if line in heads else progress[line].leases
         if all(name in starts for _, name in diverged):
-            shared = starts[diverged[0][1]] & starts[diverged[1][1]]
+            shared = (starts[diverged[0][1]] & starts[diverged[1][1]]) | skipped
             twice += (both | shared).seen - shared.seen
         else:  # no remaining member saw the split, so use a lower bound
-            twice += max(0, both.seen - min(lines[partition][name] for partition, name in diverged))
+            shared = Leases(min(lines[partition][name] for partition, name in diverged)) | skipped
+            twice += max(0, (both | skipped).seen - shared.seen)
         merged.append(line)
         done = done | progress[line].leases
     return twice
 
 
 def _merge_weights(
-    partitions: Mapping[str, Mapping[Peer, MemberState]], seen: Mapping[str, int]
+    partitions: Mapping[str, Mapping[Peer, MemberState]], leases: Mapping[str, Leases]
 ) -> Mapping[str, float]:
     """Each lineage's weight in a merge: its share of the samples seen since the split."""
     if len(partitions) == 1:
         return dict.fromkeys(partitions, 1.0)
     lines = {line: next(iter(partition.values())).lines for line, partition in partitions.items()}
     shared = set[str].intersection(*(set(each) for each in lines.values()))
-    diverged = {line: min(start for name, start in each.items() if name not in shared) for line, each in lines.items()}
-    since = {line: max(0, seen[line] - diverged[line]) for line in partitions}
+    own = {line: {name: start for name, start in each.items() if name not in shared} for line, each in lines.items()}
+    since = {line: max(0, _samples_since(own[line], leases[line], partitions[line].values())) for line in partitions}
     total = sum(since.values())
     return {line: count / total if total else 1 / len(partitions) for line, count in since.items()}
 
