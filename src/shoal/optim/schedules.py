@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from shoal.errors import UserError
 
@@ -18,8 +19,38 @@ _SHAPES: dict[str, Callable[[float], float]] = {
 """Name → the remaining fraction of (base - floor), as progress goes from 0 after warm-up to 1."""
 
 
+@dataclass(frozen=True, slots=True)
+class Bend:
+    """At `step` the decay has made this `progress`, from 0 to 1. The rest is spread over the steps that are left."""
+
+    step: int
+    progress: float
+
+
+def decay_progress(t: int, *, steps: int, warmup: int, decay: float, bend: Bend | None = None) -> float:
+    """The share of the decay that is done at step `t`. The other arguments are those of `learning_rate`."""
+    first = warmup + round((1 - decay) * max(0, steps - 1 - warmup))
+    unbent = _share(t, first, steps - 1)
+    if bend is None:
+        return unbent
+    if t < bend.step:
+        return min(unbent, bend.progress)
+    return bend.progress + (1 - bend.progress) * _share(t, bend.step, steps - 1)
+
+
+def _share(t: int, first: int, last: int) -> float:
+    return min(1.0, max(0, t - first) / max(1, last - first))
+
+
 def learning_rate(
-    name: str, *, base: float, steps: int, warmup: int = 0, floor: float = 0.0, decay: float = 1.0
+    name: str,
+    *,
+    base: float,
+    steps: int,
+    warmup: int = 0,
+    floor: float = 0.0,
+    decay: float = 1.0,
+    bend: Bend | None = None,
 ) -> LearningRate:
     """The schedule `name` for a run of `steps` steps.
 
@@ -34,6 +65,7 @@ def learning_rate(
         warmup: steps before `base` is reached.
         floor: share of `base` that is left at the end.
         decay: share of the steps after warm-up over which the rate falls; before them it stays at `base`.
+        bend: where the decay stood when `steps` was changed.
 
     Raises:
         UserError: unknown name, or a number out of range.
@@ -49,14 +81,12 @@ def learning_rate(
     if not 0 < decay <= 1:
         raise UserError("the decay takes a share of the steps, above 0 and up to 1", key="schedule.decay", value=decay)
     shape = _SHAPES[name]
-    first = warmup + round((1 - decay) * max(0, steps - 1 - warmup))
-    fall = max(1, steps - 1 - first)
     low = base if name == "constant" else base * floor
 
     def rate(t: int) -> float:
         if t < warmup:
             return base * (t + 1) / (warmup + 1)
-        left = shape(min(1.0, max(0, t - first) / fall))
+        left = shape(decay_progress(t, steps=steps, warmup=warmup, decay=decay, bend=bend))
         return base * left + low * (1.0 - left)  # exact at both ends
 
     return rate

@@ -30,6 +30,7 @@ from shoal.runtime.elastic.reports import (
     agreed_best,
     have_assembled,
 )
+from shoal.runtime.elastic.revising import Reviser
 from shoal.runtime.elastic.views import without_bypassed
 from shoal.runtime.hooks.federation import has_sites, members_needed
 from shoal.runtime.loop.checkpointing import OnSaved, Saver
@@ -57,6 +58,7 @@ class Controller[HeldT, OrderT](Membership):
         self._run_options = member.run_options
         self._supply = member.supply
         self._ending = RunEnding(member)
+        self._reviser = Reviser(member)
         self._paths = PathWatch(member)
         self._clock = RegroupClock(member.world, member.history)
         self._departure = Departure(member, is_sharded=layout.is_sharded)
@@ -77,10 +79,15 @@ class Controller[HeldT, OrderT](Membership):
         will_train = not (self._run_options.is_kept or self._run_options.ends_run())
         measures = will_train and (world.members.mark == 0 or len(world.present) > len(world.peers))
         await self._layout.prepare(measures=measures)
-        self._layout.rules.block_order = self._supply and self._supply.order
+        self._update_rules()
         if measures:
             await self._member.monitor.links.survey()
         self._ending.record_start()
+
+    def _update_rules(self) -> None:
+        """Let the decisions follow the present revision of the settings."""
+        self._layout.rules.job = self._member.job
+        self._layout.rules.block_order = self._supply and self._supply.order
 
     # ------------------------------------------------------------------------------------------------- between epochs
 
@@ -115,6 +122,8 @@ class Controller[HeldT, OrderT](Membership):
         stock = Stock() if self._supply is None else await self._supply.report()
         meeting = EpochMeeting(self._member, layout, last)
         reports = await meeting.reports(await layout.report(last, replace(self._report(), stock=stock)))
+        reports = self._reviser.agree(reports)
+        self._update_rules()
         if rivals := layout.rival_holders(reports):
             self._ending.part_from(rivals, self._departure, is_sharded=layout.is_sharded)
             return Idle()
@@ -141,6 +150,7 @@ class Controller[HeldT, OrderT](Membership):
             self._lacking = entry.lacking
             return entry
         monitor.begin(layout.forecast(reports, decision), self._outline(decision))
+        self._reviser.begin(decision)
         self._previous = decision
         self._known_epoch = world.members.epoch
         self._lacking = decision.lacking if entry is not None and entry.lacks_members else ""
@@ -185,10 +195,11 @@ class Controller[HeldT, OrderT](Membership):
             lapses=self._lapses.report(self._world.members, self._world.now()),
             assembled=self._assembled,
             finished=history.has_final_model,
-            is_kept=run_options.is_kept,
+            is_kept=self._is_kept,
             evaluation=history.evaluation if self._has_last_evaluation else {},
             settled=self._has_served,
         )
+        progress = self._reviser.completed(progress)
         wishes = Wishes(
             leaving=self._departure.wishes_to_leave(),
             serves=run_options.serve,
@@ -201,11 +212,15 @@ class Controller[HeldT, OrderT](Membership):
         return MemberReport(held=None, links=self._member.monitor.links.report(), progress=progress, wishes=wishes)
 
     @property
+    def _is_kept(self) -> bool:
+        return self._run_options.is_kept and not self._history.was_extended
+
+    @property
     def _has_last_evaluation(self) -> bool:
         """Whether this member's evaluation can be that of the final model. A pool's model is final with its last step,
         whereas replicas must first agree on it."""
         is_last = self._layout.is_sharded and self._history.is_at_end
-        return is_last or self._history.has_final_model or self._run_options.is_kept
+        return is_last or self._history.has_final_model or self._is_kept
 
     def _learn_from(self, reports: Reports[HeldT]) -> None:
         history = self._history
@@ -238,6 +253,7 @@ class Controller[HeldT, OrderT](Membership):
             if notice.report is not None:
                 self._run_options.tell(self._with_own_traffic(notice.report))
                 self._ending.observe(notice.report)
+                self._reviser.observe(notice.report)
                 if self._supply is not None and (fields := notice.report.step_fields) is not None:
                     self._supply.advance(fields["step"])
             fetches_result = notice.over and not self._layout.is_sharded and self._ending.can_fetch_result
@@ -335,6 +351,7 @@ class Controller[HeldT, OrderT](Membership):
         if self._paths.poll() and self._paths.must_wait:
             self._member.monitor.renew("this member reaches only some of the others")
         self._ending.poll()
+        self._reviser.poll()
         self._layout.poll()
 
     def _warn_host(self) -> None:
@@ -399,6 +416,7 @@ class Controller[HeldT, OrderT](Membership):
     def reported(self, report: Report) -> None:
         self._layout.reported(report)
         self._ending.observe(report)
+        self._reviser.observe(report)
         if report.kind == "serving":  # no step is overdue any more
             self._member.monitor.stop()
         if report.kind in self._layout.forwarded:

@@ -134,7 +134,7 @@ class ResultKeeper:
     async def _hand_over(self) -> None:
         """Resume from the last checkpoint and finish the run again, which gives the present members the result."""
         lacking = self._lacking
-        history = History(self._world, self._job)
+        history = History(self._world, self._job, self._history.revision)
         history.attendance.merge(self._history.attendance)
         history.record_evaluation_report(self._history.evaluation)
         if lacking:

@@ -48,7 +48,6 @@ class MemberContext:
     """
 
     world: World
-    job: Job
     plan: Plan
     run_options: RunOptions
     history: History
@@ -56,6 +55,11 @@ class MemberContext:
     notices: Notices
     supply: Supply | None = None
     shows_wait: bool = False
+
+    @property
+    def job(self) -> Job:
+        """The job under the present revision of the settings."""
+        return self.history.job
 
     def tell(self, report: Report) -> None:
         self.shows_wait = report.kind == "waiting"
@@ -105,11 +109,14 @@ class ElasticLayout[HeldT, OrderT](ABC):
     def __init__(self, member: MemberContext) -> None:
         self._member = member
         self._world = member.world
-        self._job = member.job
         self._run_options = member.run_options
         self._history = member.history
         self.meeting_world = member.world
         """The world in which the members report and decide."""
+
+    @property
+    def _job(self) -> Job:
+        return self._member.job
 
     @abstractmethod
     async def prepare(self, *, measures: bool) -> None:

@@ -17,6 +17,7 @@ from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.log_exchange import SharedLogs
 from shoal.runtime.loop.report_fields import EpochFields
 from shoal.runtime.loop.reporting import Activity, Report
+from shoal.runtime.loop.settings import Order, Revision
 from shoal.runtime.loop.shard_cache import ShardCache
 from shoal.runtime.loop.weights import Weights
 from shoal.runtime.step.setup import Executor, Parts
@@ -32,6 +33,7 @@ class RunOptions:
             Without such a member they wait.
         runs_shared_code: this member can.
         is_kept: this worker has finished the run before, and resumes only to hand the result over.
+        take_order: returns each request to change the settings once.
     """
 
     executor: Callable[[World, Job, Plan], Executor]
@@ -56,6 +58,8 @@ class RunOptions:
     is_host: bool = False
     keep_s: float = 0.0
     ends_run: Callable[[], bool] = lambda: False
+    revision: Revision | None = None
+    take_order: Callable[[], Order | None] = lambda: None
     is_expelled: Callable[[Peer], bool] = lambda peer: False
     on_work: Callable[[Mapping[Peer, float]], None] = lambda work: None
     on_rest: Callable[[], object] = gc.collect

@@ -16,8 +16,9 @@ from shoal.job import Job
 from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.divergence import DivergenceCheck
 from shoal.runtime.loop.early_stopping import is_last_step
-from shoal.runtime.loop.lifecycle import Event, Lifecycle, Model, transition
+from shoal.runtime.loop.lifecycle import Event, Lifecycle, Model, Signal, transition
 from shoal.runtime.loop.reporting import Report
+from shoal.runtime.loop.settings import Revision
 from shoal.runtime.step.meter import Tally
 
 RECENT_STEPS = 8
@@ -106,8 +107,12 @@ class History:
     Steps are counted as completed ones.
     """
 
-    def __init__(self, world: World, job: Job) -> None:
-        self._job = job
+    def __init__(self, world: World, job: Job, revision: Revision) -> None:
+        self.revision = revision
+        self.job = revision.applied_to(job)
+        """The job under the present `revision`."""
+        self.was_extended = False
+        """Whether the run has got further steps after this worker had finished it."""
         self.lifecycle = Lifecycle()
         self.done = 0
         self.first = 0
@@ -154,12 +159,22 @@ class History:
     @property
     def is_at_end(self) -> bool:
         """Whether no step is left to do."""
-        return is_last_step(self._job, self.done, self.best)
+        return is_last_step(self.job, self.done, self.best)
 
     @property
     def is_complete(self) -> bool:
         """Whether training is over, rather than stopped."""
         return self.is_at_end or self.lifecycle.budget_exhausted
+
+    def record_revision(self, revision: Revision) -> None:
+        if revision != self.revision:
+            self.job = revision.applied_to(self.job)
+        self.revision = revision
+
+    def record_extension(self) -> None:
+        """The run that this worker has finished has got further steps."""
+        self.record(Signal.RUN_EXTENDED)
+        self.was_extended = True
 
     def record_failure(self) -> None:
         """A failure has ended whatever was under way."""

@@ -63,6 +63,8 @@ class Signal(Enum):
     MODEL_FINALISED = auto()
     """This worker has computed the final model, or restored it from its checkpoint."""
     MODEL_SUPERSEDED = auto()
+    RUN_EXTENDED = auto()
+    """The run that this worker has finished has got further steps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -163,6 +165,9 @@ def transition(state: Lifecycle, event: Event) -> Lifecycle:
         case Signal.MODEL_SUPERSEDED:
             require(Phase.ENTERING)
             return replace(state, model=Model.SUPERSEDED)
+        case Signal.RUN_EXTENDED:
+            require(Phase.ENTERING)
+            return replace(state, model=Model.IN_TRAINING)
         case FinalModelShared():
             require(Phase.ENTERING)
             return replace(state, model=Model.FINAL, budget_exhausted=event.premature)

@@ -47,6 +47,7 @@ class StepFields(ContributionFields):
     """Progress since the last such report. The task adds its own metrics, and perhaps ``accuracy`` (0 to 1)."""
 
     step: int
+    steps: NotRequired[int]  # the run's length, which may be revised
     loss: float | None  # the mean over all workers' targets
     targets: float
     tokens_per_s: float | None

@@ -14,9 +14,9 @@ from shoal.job.paths import without_local_keys
 from shoal.mixing import traits_of
 from shoal.runtime.loop.early_stopping import stops_early
 
-RETUNED = {(before, "gossip"): {"lr", "betas"} for before in ("all-reduce", "direct-all-reduce", "zero")}
+RETUNED = {(before, "gossip"): {"betas"} for before in ("all-reduce", "direct-all-reduce", "zero")}
 """Changes of synchronisation algorithm → the optimizer settings that may change too. Under gossip a worker steps with
-its local gradient, for which a learning rate and betas tuned for all-reduce are seldom the best."""
+its local gradient, for which betas tuned for all-reduce are seldom the best."""
 
 
 def manifest_meta(job: Job, corpus: str, frozen: Mapping[str, str]) -> dict[str, Any]:
@@ -47,8 +47,8 @@ def trained_by(job: Job) -> dict[str, Any]:
 def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where: str) -> bool:
     """Refuse to resume with settings that differ from the checkpoint's, naming the first difference.
 
-    The synchronisation algorithm (also between islands) and the topology may change, except those of parameter groups.
-    `RETUNED` lists the optimizer settings that may change with them.
+    The learning rate and the clipping may change. So may the synchronisation algorithm (also between islands) and the
+    topology, except those of parameter groups. `RETUNED` lists the optimizer settings that may change with them.
 
     Returns:
         Whether synchronisation is unchanged. Options of two different algorithms are not compared.
@@ -65,7 +65,7 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
     free = {
         "batch": {"micro", "adjustable"},  # they follow the memory that is free, and the group
         "mixing": {*before, *after} - {"group"} if before.get("name") != name else {"topology", "between", "secure"},
-        "optimizer": RETUNED.get((before.get("name"), name), set()),
+        "optimizer": {"lr", "clip"} | RETUNED.get((before.get("name"), name), set()),
     }
     if before.get("policy") and after.get("policy"):  # the user has chosen none of the other keys
         free["mixing"] = {*before, *after}

@@ -50,20 +50,18 @@ class Run:
     def __init__(
         self,
         world: World,
-        job: Job,
         run_options: RunOptions,
         history: History,
         membership: Membership,
         hooks: Callable[[Training], Sequence[LoopHook]],
     ) -> None:
         self._world = world
-        self._job = job
         self._run_options = run_options
         self._history = history
         self._membership = membership
         self._hooks = hooks
         mailbox = run_options.mailbox
-        self._chat = None if mailbox is None else Chat(world, job, mailbox, self._membership.leader)
+        self._chat = None if mailbox is None else Chat(world, history.job, mailbox, self._membership.leader)
         self._training: Training | None = None
         self._stopping: Stopping | None = None
         self._members: Members | None = None
@@ -80,7 +78,7 @@ class Run:
             self._interrupt_chat(error)
             raise
         except Exception as error:
-            if is_data_failure(error):
+            if is_data_failure(error) or self._is_refusal(error):
                 await self._save_without_others()
             raise
         finally:
@@ -90,6 +88,11 @@ class Run:
         if self._history.error is not None:
             raise self._history.error
         return replace(outcome, missing=self._history.attendance.missing(outcome.step))
+
+    def _is_refusal(self, error: Exception) -> bool:
+        """Whether `error` keeps this member, whose model is intact, out of the next epoch."""
+        is_intact = self._phase is Phase.ENTERING and self._history.lifecycle.model is not Model.SUPERSEDED
+        return self._world.open and is_intact and isinstance(error, UserError)
 
     async def _save_without_others(self) -> None:
         """Save after a failure on which the workers cannot agree, if this one has all of the training state."""
@@ -221,6 +224,10 @@ class Run:
                 raise AssertionError(f"{phase} is final")
             case _:
                 assert_never(phase)
+
+    @property
+    def _job(self) -> Job:
+        return self._history.job
 
     @property
     def _phase(self) -> Phase:

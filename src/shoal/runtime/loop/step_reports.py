@@ -84,6 +84,7 @@ class StepReporter:
             mean_rate = weight / seconds if seconds > 0 else None
             fields: StepFields = {
                 "step": done,
+                "steps": self._history.job.run.steps,
                 "loss": loss / weight if weight else None,
                 "targets": weight,
                 "tokens_per_s": rate[0] if rate else mean_rate,

@@ -78,7 +78,6 @@ def refuse_mismatch(own: Mapping[str, str], others: Mapping[str, str], peer: Pee
         "plan": "take the job and the plan from the invitation",
         "data": "use the same data files as the other members",
         "version": "install the same commit as the other members, which `shoal --version` shows",
-        "number of steps": "run `shoal join` with the run's folder, which adopts the other members' settings",
         WEIGHTS: "build the model from the job's seed alone",
         UNTRAINED: "build the model from the job's seed alone",
         PRETRAINED: "copy the files of model.pretrained or model.weights from another member",

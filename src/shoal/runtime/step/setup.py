@@ -28,6 +28,7 @@ from shoal.job.job import with_recorded_options
 from shoal.memory import unspill
 from shoal.mixing import Context, Groups, Mixing
 from shoal.mixing.job_prices import trains_all_weights
+from shoal.optim.schedules import Bend
 from shoal.runtime.step.compiling import compiled_blocks
 from shoal.runtime.step.graph_stage import partition_graph
 from shoal.runtime.step.handshake import Hello, engine
@@ -88,6 +89,7 @@ class Executor:
         transfer_world: makes the view of the world through which activations and gradients are sent.
         note: shows the user a line; it may be called from a computation.
         reference: that of the run's first plan.
+        bend: that of the learning rate's schedule.
     """
 
     world: World
@@ -97,6 +99,7 @@ class Executor:
     transfer_world: Callable[[World, Job, Plan], World]
     note: Callable[[str], None] = field(default=lambda text: None, kw_only=True)
     reference: ReferencePass | None = field(default=None, kw_only=True)
+    bend: Bend | None = field(default=None, kw_only=True)
 
     def assemble(
         self, *, before: Parts | None = None, preloaded: ModelPart | None = None, clients: Sequence[Peer] = ()
@@ -143,7 +146,7 @@ class Executor:
         pipeline = self._pipeline(
             transfers, before, blocks=blocks, loaded=local.loaded, captured=local.captured, offload=local.offload
         )
-        rate = optim.learning_rate(**dict(job.schedule), base=job.optimizer.lr, steps=job.run.steps)
+        rate = optim.learning_rate(**dict(job.schedule), base=job.optimizer.lr, steps=job.run.steps, bend=self.bend)
         trainer = self._trainer(pipeline, local, before, blocks=blocks, mixing=mixing, gate=gate, rate=rate)
         trainer.hooks = self.step_hooks(trainer)
         return Parts(

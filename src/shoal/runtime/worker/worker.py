@@ -19,6 +19,7 @@ from shoal.core.world import Peer, World
 from shoal.job import Job
 from shoal.mixing import traits_of
 from shoal.mixing.federated import Federated
+from shoal.optim.schedules import Bend
 from shoal.planners.sync import has_common_count
 from shoal.runtime.elastic.controller import Controller
 from shoal.runtime.elastic.keeping import ResultKeeper
@@ -30,6 +31,7 @@ from shoal.runtime.elastic.rebalancing import Rebalancing, rebalances
 from shoal.runtime.elastic.replicas.layout import ReplicaLayout
 from shoal.runtime.elastic.replicas.script_layout import ScriptLayout
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
+from shoal.runtime.elastic.revising import first_revision
 from shoal.runtime.elastic.shards.supply import Supply
 from shoal.runtime.elastic.stages.layout import StageLayout
 from shoal.runtime.elastic.timing import StepBoundaries
@@ -99,14 +101,15 @@ async def work(
     The workers that have begun an elastic run pass `is_host`. When `ends_run` is true at one of them, all members save
     and stop. A member that finishes without them keeps the result for them for up to `keep_s`. It first drops its
     model, and calls `on_rest` to free that memory. The host does not look for a member of which `is_expelled` is
-    true. `on_work` gets every member's FLOPs in the model whenever they change.
+    true. `on_work` gets every member's FLOPs in the model whenever they change. The members adopt the newest
+    `revision` of the settings, by default that in `folder`, and `take_order` gives a host's requests to change them.
 
     The job of a shared script has its steps computed through `channel`, by default by the script that has started it.
 
     Timing mode simulates only the training steps, without evaluation, checkpoints or loss reports.
     """
     given = RunOptions(executor=select_executor, weights=weights or LocalWeights(), **options)
-    history = History(world, job)
+    history = History(world, job, first_revision(job, given))
 
     def is_stopped() -> bool:
         has_finished = history.lifecycle.phase in (Phase.SERVING, Phase.STAYING)
@@ -132,7 +135,7 @@ async def _take_part(
     local_workers = run_options.local_workers
     machine = _workers_of_machine(world.me, run_options.cluster) if local_workers is None else local_workers
     links = KnownLinks(world, machine, measures=pooled or (is_adaptive(job) and plan.experts is None))
-    monitor = Monitor(world, links, job.run.steps)
+    monitor = Monitor(world, links, history.job.run.steps)
     float16 = own_float16.Float16State(run_options.tell)
     scoring = Scoring(world, job, lambda: history.code_owners) if job.grpo.rewards and world.numeric else None
     executor = partial(
@@ -142,30 +145,30 @@ async def _take_part(
         scoring=scoring,
         script=script,
         reference=plan.reference,
+        bend=lambda: history.revision.bend,
         note=lambda text: run_options.tell(Report(kind="note", fields={"step": history.done, "text": text})),
     )
     run_options = replace(run_options, executor=executor)
     if scoring is None:
-        return await _run(world, job, plan, run_options, history, monitor, script)
+        return await _run(world, plan, run_options, history, monitor, script)
     supervision = Supervision(job, scoring, run_options)
-    return await supervision.outcome_of(_run(world, job, plan, supervision.run_options, history, monitor))
+    return await supervision.outcome_of(_run(world, plan, supervision.run_options, history, monitor))
 
 
 async def _run(
     world: World,
-    job: Job,
     plan: Plan,
     run_options: RunOptions,
     history: History,
     monitor: Monitor,
     script: Script | None = None,
 ) -> Outcome:
+    job = history.job
     membership: Membership = Fixed(world, job, plan, run_options, history)
     if world.open:
         shards = run_options.shards
         member = MemberContext(
             world=world,
-            job=job,
             plan=plan,
             run_options=run_options,
             history=history,
@@ -180,7 +183,7 @@ async def _run(
         membership = Controller[Any, Any](member, layout)
     open_budget = cache(partial(Budget, ledger=run_options.ledger))
     hooks = partial(_loop_hooks, open_budget=open_budget)
-    return await Run(world, job, run_options, history, membership, hooks).run()
+    return await Run(world, run_options, history, membership, hooks).run()
 
 
 def _workers_of_machine(me: Peer, cluster: Cluster | None) -> Collection[Peer]:
@@ -205,6 +208,7 @@ def select_executor(
     scoring: Scoring | None = None,
     script: Script | None = None,
     reference: ReferencePass | None = None,
+    bend: Callable[[], Bend | None] = lambda: None,
     note: Callable[[str], None] = lambda text: None,
 ) -> Executor:
     """The executor of `plan`, with the job's step hooks. `monitor`, `float16` and `script` are those of a member of an
@@ -229,7 +233,9 @@ def select_executor(
     else:
         executor_class = Executor
     step_hooks = partial(_step_hooks, monitor=monitor, scoring=scoring)
-    return executor_class(world, job, plan, step_hooks, with_transfer_order, note=note, reference=reference)
+    return executor_class(
+        world, job, plan, step_hooks, with_transfer_order, note=note, reference=reference, bend=bend()
+    )
 
 
 def _step_hooks(trainer: Trainer, *, monitor: Monitor | None, scoring: Scoring | None) -> list[StepHook]:

@@ -200,9 +200,9 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
             if decision.step or not is_admitted:
                 raise NotAdmitted
         await self._faults.decided(participant, reports)
+        await self._compare_jobs(participant, states_of(reports), is_trained=bool(transition.plan.lines))
         if lacking := superseded(reports):
             self._prepare_handover(participant, is_superseded=world.me in lacking)
-        await self._compare_jobs(participant, states_of(reports), is_trained=bool(transition.plan.lines))
         tuner = settled(self._rules.tuner(reports), assignment)
         if world.me in decision.followers:
             self._stand_by(decision.step)
@@ -268,7 +268,8 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         self, participant: Participant, states: Mapping[Peer, MemberState], *, is_trained: bool
     ) -> None:
         world = without_bypassed(self._world)
-        example = min((peer for peer, state in states.items() if state.line != NEW), default=world.members.leader)
+        trained = sorted(peer for peer, state in states.items() if state.line != NEW)
+        example = max(trained, key=lambda peer: (states[peer].done, states[peer].is_host), default=world.members.leader)
         digests = {peer: state.digests for peer, state in states.items()}
         refuse_mismatch(digests[world.me], digests[example], example)
         aligns = not (participant.mixing.traits.federated and is_trained)  # used buffers may hold private data

@@ -154,8 +154,7 @@ class Lineage:
     def report(self, participant: Participant, done: int) -> MemberState:
         """This member's state after `done` steps."""
         mixing = participant.mixing
-        if not self._digests and (digests := participant.digests()):
-            self._digests = digests | {"number of steps": str(self._job.run.steps)}
+        self._digests = self._digests or participant.digests()
         drawn = None if self.is_new else participant.drawn
         merged = {} if drawn is None else _merged_steps(mixing, drawn, drawn.turn(done) - self._lacks_last_sync)
         if self.state.local and self.state.merged:  # it has resumed

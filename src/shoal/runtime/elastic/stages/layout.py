@@ -73,7 +73,7 @@ PLANNER_BYTES = 250e6
 """An upper estimate of the memory that planning a published model takes: its skeleton, adapters and traces."""
 LARGE_MODEL = 4_000_000
 """The number of trained parameters from which a former stage is garbage-collected before the next is loaded."""
-SHARED_KEYS = {"steps", "seed", "log_every", "eval_every", "keep_best", "patience", "checkpoint_every", "sample"}
+SHARED_KEYS = {"seed", "log_every", "eval_every", "keep_best", "patience", "checkpoint_every", "sample"}
 """The keys of ``[run]`` on which all members must agree."""
 
 
@@ -104,7 +104,7 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
         self._number = 0 if run_options.folder is None else run_options.folder.last_number(run_options.folder.epochs)
         self._weights = StageWeights(member)
         self._local = LocalState(
-            world, job, run_options.folder, member.history.attendance, member.show_wait, synchronous=self._synchronous
+            world, member.history, run_options.folder, member.show_wait, synchronous=self._synchronous
         )
         self._version: Version | None = None  # of the epoch in which this worker trains
         self._replicator: Replicator | None = None
@@ -411,7 +411,7 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
         self._move_s = self._move_s if loaded is None else world.now() - began
         compared = {name: digest for name, digest in brief(hello(plan, parts, [])).items() if name != "weights"}
         run = job.run.model_dump(include=SHARED_KEYS)
-        compared["plan"] = hashlib.sha256(repr((run, job.batch.size, job.optimizer.lr)).encode()).hexdigest()[:16]
+        compared["plan"] = hashlib.sha256(repr((run, job.batch.size)).encode()).hexdigest()[:16]
         return Loaded(contents=tuple(resharding.contents(resharding.live(parts))), hello=compared)
 
     def _progress(self) -> ProgressText:

@@ -12,13 +12,12 @@ from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.state.best import Best, as_meta, in_meta, latest
 from shoal.core.world import Peer, World
-from shoal.job import Job
 from shoal.runtime.elastic.stages import resharding
 from shoal.runtime.elastic.stages.replica_store import CheckpointStore
 from shoal.runtime.elastic.stages.replication import DISK, Replicator
 from shoal.runtime.elastic.stages.resharding import Held, Shard, ShardedState, Version
-from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.folder import RunFolder
+from shoal.runtime.loop.history import History
 from shoal.runtime.step.setup import Parts
 
 
@@ -26,8 +25,8 @@ class LocalState:
     """Keeps a member's stages and state between epochs.
 
     Args:
+        history: its attendance is kept up to date, and stored with each checkpoint.
         folder: None if nothing is stored.
-        attendance: is kept up to date, and stored with each checkpoint.
         on_wait: as for `Replicator`.
         synchronous: between steps the workers' whole state is their parameters and optimizer state, equal at all
             replicas. Only then can training continue from live state instead of a checkpoint.
@@ -36,19 +35,18 @@ class LocalState:
     def __init__(
         self,
         world: World,
-        job: Job,
+        history: History,
         folder: RunFolder | None,
-        attendance: Attendance,
         on_wait: Callable[[str], None],
         *,
         synchronous: bool,
     ) -> None:
-        self._attendance = attendance
+        self._attendance = history.attendance
         self._on_wait = on_wait
         self._world = world
-        self._job = job
+        self._history = history
         self._synchronous = synchronous
-        self._store = None if folder is None else CheckpointStore(folder, world.me, job)
+        self._store = None if folder is None else CheckpointStore(folder, world.me, history.job)
         self.parts: Parts | None = None
         """The loaded stages."""
         self.meta: Mapping[str, Any] = {}
@@ -72,7 +70,7 @@ class LocalState:
     @property
     def best(self) -> Best | None:
         """The latest record of the best evaluation in any checkpoint, if the job keeps the best one."""
-        if self._store is None or not self._job.run.keep_best:
+        if self._store is None or not self._history.job.run.keep_best:
             return None
         return latest(map(in_meta, self._store.metadata()))
 
@@ -129,7 +127,7 @@ class LocalState:
         me = self._world.me
         return Replicator(
             world=self._world,
-            job=self._job,
+            job=self._history.job,
             store=self._store,
             version=version,
             writers=tuple(sorted(writers)),
