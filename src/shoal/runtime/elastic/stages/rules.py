@@ -35,8 +35,6 @@ class StageRules(LayoutRules[StageState, StageAssignment]):
         before_planning: as for `Chooser`.
     """
 
-    is_slow = True
-
     def __init__(
         self,
         job: Job,
