@@ -19,7 +19,7 @@ import hubs
 from hub_repositories import parquet_files
 from shoal.data import shards, sources
 from shoal.data.hub_datasets import listings, remote_files, remote_records
-from shoal.data.hub_datasets.source import Unreachable
+from shoal.data.hub_datasets.source import Outage, Unreachable
 from shoal.data.shards import hub as hub_reader
 from shoal.data.shards import readers, surveying
 from shoal.data.shards.parts import Part, Reading
@@ -180,8 +180,8 @@ def test_read_survives_failures_a_rate_limit_and_broken_answers(hub, file, monke
 @pytest.mark.parametrize(
     ("status", "headers", "kind", "message"),
     [
-        (500, {}, Unreachable, "cannot be reached"),
-        (429, {"Retry-After": "9999"}, Unreachable, "limits this machine's requests"),
+        (500, {}, Outage, "cannot be reached"),
+        (429, {"Retry-After": "9999"}, Outage, "limits this machine's requests"),
         (401, {"X-Error-Code": "GatedRepo"}, UserError, "this dataset is gated"),
         (404, {"X-Error-Code": "EntryNotFound"}, UserError, "the dataset has no file a b/#1.parquet"),
     ],

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import shutil
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote
@@ -22,6 +22,7 @@ DATASETS = "hub-datasets"
 DEFAULT_LIMIT_BYTES = 50 * 10**9
 _BLOCK_BYTES = 512
 _START_TIME_ERROR_S = 2.0
+_MARKS = "[0-9]*"
 
 
 def cache_folder() -> Path:
@@ -52,14 +53,29 @@ def use(path: Path) -> Path:
             folder = _marks_of(name)
             folder.mkdir(parents=True, exist_ok=True)
             (folder / str(os.getpid())).touch()
-            for mark in folder.iterdir():
+            for mark in folder.glob(_MARKS):
                 if not _is_alive(mark):
                     mark.unlink()
     return path
 
 
 def is_in_use(name: str) -> bool:
-    return any(map(_is_alive, _marks_of(name).glob("*")))
+    return any(map(_is_alive, _marks_of(name).glob(_MARKS)))
+
+
+def protect(folder: Path, owner: int, files: Iterable[str]) -> None:
+    """Record which files of the entry `folder` a part of this process needs, instead of those that it has named."""
+    with suppress(OSError):  # a full disk must not end a run
+        write_whole(_marks_of(folder.name) / f"{os.getpid()}.{owner}", "\n".join(files))
+
+
+def protected(folder: Path) -> set[str]:
+    """The files of the entry `folder` that running processes `protect`."""
+    files = set[str]()
+    for mark in filter(_is_alive, _marks_of(folder.name).glob(f"{_MARKS}.*")):
+        with suppress(OSError):
+            files.update(mark.read_text(encoding="utf-8").split())
+    return files
 
 
 def last_use(name: str) -> float | None:
@@ -85,7 +101,8 @@ def remove(name: str) -> None:
 
 
 def _marks_of(name: str) -> Path:
-    """A folder with an empty file for each process that has used the entry, named by its ID."""
+    """A folder with an empty file for each process that has used the entry, named by its ID, and the lists of
+    `protect`."""
     return user_folder("state") / "cache-use" / quote(name, safe="")
 
 
@@ -93,10 +110,10 @@ def _is_alive(mark: Path) -> bool:
     """A process that is younger than the mark only has the same ID."""
     import psutil
 
-    if mark.name == str(os.getpid()):
+    if mark.stem == str(os.getpid()):
         return True
     with suppress(psutil.Error, OSError, ValueError):
-        return psutil.Process(int(mark.name)).create_time() <= mark.stat().st_mtime + _START_TIME_ERROR_S
+        return psutil.Process(int(mark.stem)).create_time() <= mark.stat().st_mtime + _START_TIME_ERROR_S
     return False
 
 

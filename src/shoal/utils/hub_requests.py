@@ -172,7 +172,7 @@ def is_transient(error: BaseException, *, was_reached: bool) -> bool:
     """
     if (status := _status(error)) is not None:
         is_busy = status in (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
-        return is_busy or status >= HTTPStatus.INTERNAL_SERVER_ERROR
+        return is_busy or _is_from_storage(error) or status >= HTTPStatus.INTERNAL_SERVER_ERROR
     client = library().utils.httpx
     if is_caused_by(error, client.TimeoutException, client.ReadError, client.RemoteProtocolError):
         return True
@@ -193,9 +193,20 @@ def _status(error: BaseException) -> int | None:
     return next(filter(None, codes), None)
 
 
+def _is_from_storage(error: BaseException) -> bool:
+    """Whether the Hub has granted the request, and the server to which it has redirected has failed it."""
+    responses: list[Any] = [getattr(cause, "response", None) for cause in _causes(error)]
+    return any(
+        response.url.netloc != response.history[0].url.netloc and "X-Error-Code" not in response.headers
+        for response in responses
+        if getattr(response, "history", None)
+    )
+
+
 def refusal_status(error: BaseException) -> int | None:
     """The HTTP status with which the Hub refused; None if it failed or did not answer."""
-    return status if (status := _status(error)) in (401, 403, 404, 429) else None
+    status = _status(error)
+    return status if status == 429 or (status in (401, 403, 404) and not _is_from_storage(error)) else None
 
 
 def summary(error: BaseException) -> str:

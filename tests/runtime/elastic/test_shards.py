@@ -108,22 +108,36 @@ def test_more_members_than_blocks_all_train() -> None:
     assert sorted(club.surviving) == list(range(index.windows))
 
 
-class SmallDisk(VirtualShardCache):
-    most_held = 0
-
-    def put(self, shard: int, content: bytes) -> None:
-        super().put(shard, content)
-        self.most_held = max(self.most_held, len(self.held))
-
-
 def test_a_friend_with_a_small_disk_trains_on_more_than_it_holds() -> None:
-    disk = SmallDisk(INDEX, capacity_bytes=corpus_bytes(INDEX) / 3)
+    disk = VirtualShardCache(INDEX, capacity_bytes=corpus_bytes(INDEX) / 3)
     club = clubs.play(INDEX, 2, faults=BOTH_ARRIVE[:1], caches={FIRST: disk})
 
     club.check_complete(HOST, FIRST)
-    assert disk.most_held <= len(INDEX.shards) / 3
     assert sum(len(positions) for _, _, positions in club.passes[FIRST]) > INDEX.windows / 3
     assert len(club.said(FIRST, "the disk is nearly full")) == 1
+
+
+@pytest.mark.usefixtures("mixes_four_blocks")
+@pytest.mark.parametrize(("members", "passes"), [(1, 2), (2, 1)])
+def test_a_host_needs_room_only_for_its_next_shards_and_those_that_it_sends(members: int, passes: int) -> None:
+    index = Index.synthetic(blocks=32, shards=2, windows=8, sequence=512)
+    disk = VirtualShardCache(index, is_origin=True, capacity_bytes=corpus_bytes(index) * 10 / 32)
+    club = clubs.play(index, members, passes=passes, faults=BOTH_ARRIVE[: members - 1], caches={HOST: disk})
+
+    club.check_complete(*club.results)
+    assert len(club.passes) == members
+    assert len(club.surviving) == passes * index.windows
+    assert not club.said(HOST, "cannot read the corpus")
+
+
+def test_a_friend_deletes_used_shards_to_keep_those_that_the_run_still_needs() -> None:
+    index = Index.synthetic(blocks=40, shards=2, windows=8, sequence=512)
+    disk = VirtualShardCache(index, capacity_bytes=corpus_bytes(index) * 0.7)
+    club = clubs.play(index, 2, faults=BOTH_ARRIVE[:1], caches={FIRST: disk})
+
+    club.check_complete(HOST, FIRST)
+    assert club.shard_bytes(HOST) > disk.capacity_bytes
+    assert not club.said(FIRST, "the disk is nearly full")
 
 
 class Hub(VirtualShardCache):
@@ -133,9 +147,7 @@ class Hub(VirtualShardCache):
         super().__init__(index, is_origin=True)
         self._failures = failures
         self._has_failed = False
-
-    def has(self, shard: int) -> bool:
-        return shard in self.held
+        self.held = {*index.essential}
 
     def prepare(self, shards: Sequence[int]) -> None:
         self._has_failed = self._failures > 0

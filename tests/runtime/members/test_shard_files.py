@@ -41,7 +41,7 @@ def test_a_small_corpus_arrives_whole_and_without_its_names(
     shutil.rmtree(tmp_path / "host")
 
     check_same_windows(taken, expected)
-    files = ShardFiles(taken.job, 0)
+    files = ShardFiles(taken.job, cache_space.room_bytes)
     assert not files.is_origin
     assert all(map(files.has, range(len(files.index.shards))))
     assert not any(b"secret" in path.read_bytes() for path in taken.held.values())
@@ -102,5 +102,5 @@ def test_a_friend_reads_the_hub_unless_it_gets_no_tokens_or_others(
         taken = fetch()
 
     check_same_windows(taken, expected)
-    assert ShardFiles(taken.job, 0).is_origin == (not obstacle)
+    assert ShardFiles(taken.job, cache_space.room_bytes).is_origin == (not obstacle)
     assert ("shards" in labels) == bool(obstacle)

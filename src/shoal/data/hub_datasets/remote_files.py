@@ -11,7 +11,7 @@ from typing import Any
 from pydantic import BaseModel, ConfigDict, Field, field_validator
 
 from shoal.data.hub_datasets.names import DatasetName
-from shoal.data.hub_datasets.source import DatasetSource, Unreachable
+from shoal.data.hub_datasets.source import DatasetSource, Outage
 from shoal.errors import UserError
 from shoal.utils import cancellation, hub, hub_requests
 
@@ -58,8 +58,8 @@ class RemoteFile(BaseModel, frozen=True):
         """The bytes from `start` to `stop`. A request that breaks off is continued where it has ended.
 
         Raises:
-            Unreachable: an outage or a rate limit has lasted too long, or the Hub has never been reached.
-            UserError: it refuses the file.
+            Outage: an outage or a rate limit has lasted too long, or the Hub has never been reached.
+            UserError: it refuses the file, or offline mode is on.
             CancelledError: see `shoal.utils.cancellation`.
         """
         stop = min(stop, self.size)
@@ -91,5 +91,5 @@ class RemoteFile(BaseModel, frozen=True):
             return UserError(f"the dataset has no file {self.path}", key=KEY, value=text)
         refusal = DatasetSource(name, KEY).refusal(cause)
         if hub_requests.refusal_status(cause) == HTTPStatus.TOO_MANY_REQUESTS:
-            return Unreachable(refusal.problem, key=KEY, value=text, hint=refusal.hint)
+            return Outage(refusal.problem, key=KEY, value=text, hint=refusal.hint)
         return refusal

@@ -40,6 +40,10 @@ class Unreachable(UserError):
     """The Hub has not answered, or offline mode is on."""
 
 
+class Outage(Unreachable):
+    """The Hub has not answered, and may do so later without the user's help."""
+
+
 class Columns(TypedDict):
     """What the columns of a split hold."""
 
@@ -198,7 +202,7 @@ class DatasetSource:
             problem = f"{no_path}the dataset is not in the cache while offline mode is on"
             return self._error(problem, f"{spelling}unset HF_HUB_OFFLINE to download it", Unreachable)
         problem = f"{no_path}the Hugging Face Hub cannot be reached ({summary(error)})"
-        return self._error(problem, f"{spelling}check the connection and try again", Unreachable)
+        return self._error(problem, f"{spelling}check the connection and try again", Outage)
 
     def _failure(self, error: BaseException) -> UserError:
         library = hub_requests.library()

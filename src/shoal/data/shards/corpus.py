@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
@@ -47,7 +47,7 @@ class BlockWindows:
         most_shards = max(len(block.shards) for block in self.index.blocks)
         self._tokens = lru_cache((self.index.group_blocks + 1) * most_shards)(store.read)
         self._offsets = {0: list(accumulate(self.index.first_counts, initial=0))}
-        self._prepared: int | None = None
+        self._prepared: tuple[int, int] | None = None
 
     def __len__(self) -> int:
         return self.index.windows
@@ -59,13 +59,19 @@ class BlockWindows:
         return self.index.ids_at(seed, start, stop, leased=self.leased)
 
     def _read_ahead(self, seed: int, start: int, stop: int) -> None:
-        """Prepare the blocks that are needed within half of the present ones, or within a step."""
-        group = self.index.group_at(seed, stop, leased=self.leased)
+        """Prepare the blocks that are needed within half of the present ones, or within a step. If room must be made
+        for them, the blocks whose next use is furthest away go first."""
+        group_at = partial(self.index.group_at, seed, leased=self.leased)
+        group = group_at(stop)
         horizon = stop + max(stop - start, (group[-1].stop - group[0].start) // 2)
-        ahead = self.index.group_at(seed, horizon, leased=self.leased)[0].start
-        if ahead != self._prepared:
-            self._prepared = ahead
-            self.store.prepare(self.index.shards_between(seed, start, horizon + 1, leased=self.leased))
+        groups = group_at(start)[0].start, group_at(horizon)[0].start
+        if groups != self._prepared:
+            self._prepared = groups
+            shards_until = partial(self.index.shards_between, seed, start, leased=self.leased)
+            needed = shards_until(horizon + 1)
+            later = reversed(shards_until(start + 2 * len(self)))
+            self.store.room.expect(needed, later=filter(self.store.can_make, later))
+            self.store.prepare(needed)
 
     def batch(self, samples: Sequence[int]) -> tuple[Tensor, Tensor]:
         """Inputs and targets, both int64 [len(samples), sequence]. A target that is another window's is `IGNORE`.

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from itertools import accumulate
@@ -162,6 +162,11 @@ class Index(Stored):
     def is_exact(self) -> bool:
         return len(self.blocks) == 1
 
+    @cached_property
+    def is_remote(self) -> bool:
+        """Whether some text is on the Hub."""
+        return any(readers.is_remote(part) for shard in self.shards for part in shard.parts)
+
     @property
     def tokens(self) -> int:
         """The training tokens; an estimate unless the index `is_exact`."""
@@ -254,15 +259,22 @@ class Index(Stored):
         largest = max(sum(self.shards[number].bytes for number in block.shards) for block in self.blocks)
         return max(1, min(GROUP_BLOCKS, GROUP_BYTES // max(1, largest)))
 
-    def shards_between(self, seed: int, start: int, stop: int, *, leased: bool = False) -> list[int]:
-        """The shards for the positions `start` to `stop` of the endless order, as they are needed."""
+    def blocks_between(self, seed: int, start: int, stop: int, *, leased: bool = False) -> list[int]:
+        """The blocks for the positions `start` to `stop` of the endless order, as they are needed."""
         numbers = dict[int, None]()
         position = start
         while position < min(stop, start + 2 * self.windows):  # that includes a whole pass
             group = self.group_at(seed, position, leased=leased)
-            numbers |= dict.fromkeys(number for block in group for number in block.shards)
+            numbers |= dict.fromkeys(block.number for block in group)
             position = group[-1].stop
         return list(numbers)
+
+    def shards_between(self, seed: int, start: int, stop: int, *, leased: bool = False) -> list[int]:
+        """The shards of `blocks_between`."""
+        return [*self.shards_in(self.blocks_between(seed, start, stop, leased=leased))]
+
+    def shards_in(self, blocks: Iterable[int]) -> Iterator[int]:
+        return (number for block in blocks for number in self.blocks[block].shards)
 
     def ids_at(self, seed: int, start: int, stop: int, *, leased: bool = False) -> list[int]:
         """The ids of the windows at the positions `start` to `stop` of the endless order."""

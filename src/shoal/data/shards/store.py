@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import shutil
 import sys
 import threading  # noqa: TID251 - tokenising ahead changes no result
-import time  # noqa: TID251 - the deadline of a file lock
+import time  # noqa: TID251 - the deadlines of waits for other threads
+import weakref
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -20,10 +23,11 @@ from shoal.data import tokens
 from shoal.data.shards import readers
 from shoal.data.shards.index import Index
 from shoal.data.shards.parts import LARGE_BYTES, Part, Shard
+from shoal.data.shards.room import Room
 from shoal.data.shards.tokenising import tokens_of
 from shoal.data.tokenizer import Tokenizer
 from shoal.errors import UserError
-from shoal.utils import cache, cancellation, cgroups, progress
+from shoal.utils import cache, cancellation, cgroups, pieces, progress
 from shoal.utils.files import duplicate, writing
 from shoal.utils.system import locked
 
@@ -44,6 +48,9 @@ class Store:
 
     Args:
         kept: a run's own folder of shards, which is searched after the cache.
+
+    Attributes:
+        spare_bytes: how much may be added to a folder of the cache before `room` deletes shards.
     """
 
     def __init__(self, index: Index, tokenizer: Tokenizer, kept: Path | None = None) -> None:
@@ -57,14 +64,20 @@ class Store:
         self._queue = deque[int]()
         self._threads = 0
         self._failures = dict[int, Exception]()
+        self.spare_bytes: Callable[[Path], float] = lambda folder: shutil.disk_usage(folder).free - pieces.RESERVE_BYTES
+        self.room = Room(self._measure, self._delete, index.essential, self._protect)
+        self._release: Callable[[], object] | None = None
 
     def path(self, number: int) -> Path:
         """The shard's file, or its place in the cache if there is none."""
-        name = f"{self.index.shards[number].key}.tokens"
+        name = self._name(number)
         cached = self.folder / name
         if self.kept is not None and not cached.is_file() and (self.kept / name).is_file():
             return self.kept / name
         return cached
+
+    def _name(self, number: int) -> str:
+        return f"{self.index.shards[number].key}.tokens"
 
     def has(self, number: int) -> bool:
         return self.path(number).is_file()
@@ -97,8 +110,8 @@ class Store:
             raise ValueError(f"shard {number} has ids beyond the vocabulary")
         if self.index.known_tokens(number) not in (None, len(found.train)):
             raise ValueError(f"shard {number} has another length than in the index")
-        self.folder.mkdir(parents=True, exist_ok=True)
-        with writing(self.folder / self.path(number).name, durable=True) as temporary:
+        self.room.make(len(data))
+        with writing(self.folder / self._name(number), durable=True) as temporary:
             temporary.write_bytes(data)
 
     def keep(self, numbers: Iterable[int], folder: Path) -> None:
@@ -140,9 +153,12 @@ class Store:
         """
         parts = [part for number in numbers if not self.has(number) for part in self.index.shards[number].parts]
         for part in progress.counted(parts, "checking the text", len(parts)):
-            if not readers.is_remote(part):
-                with _origin(part):
-                    deque(readers.pieces_of(part, self.index.reading), maxlen=0)
+            self._check(part)
+
+    def _check(self, part: Part) -> None:
+        if not readers.is_remote(part):
+            with _origin(part):
+                deque(readers.pieces_of(part, self.index.reading), maxlen=0)
 
     def prepare(self, numbers: Sequence[int]) -> None:
         """Have background threads make these shards, before those that were asked for earlier."""
@@ -158,6 +174,34 @@ class Store:
     def failure(self, number: int) -> Exception | None:
         """The error with which the background threads have failed to make a shard."""
         return self._failures.get(number)
+
+    def wait(self, within_s: float, until: Callable[[], bool]) -> None:
+        """Give the background threads at most `within_s` of real time, also in a simulation."""
+        deadline = time.monotonic() + within_s
+        while not until() and time.monotonic() < deadline:
+            time.sleep(_POLL_S)
+
+    def _measure(self) -> float:
+        self.folder.mkdir(parents=True, exist_ok=True)
+        return self.spare_bytes(self.folder)
+
+    def _protect(self, numbers: Iterable[int]) -> None:
+        self._release = self._release or weakref.finalize(self, cache.protect, self.folder, id(self), ())
+        cache.protect(self.folder, id(self), map(self._name, numbers))
+
+    def _delete(self, number: int) -> int:
+        """Delete a shard from the cache, unless that frees nothing, a process needs it, or its file has changed."""
+        path = self.folder / self._name(number)
+        with suppress(OSError, UserError):  # on Windows, another worker may be reading it
+            status = path.stat()
+            if status.st_nlink > 1:
+                return 0
+            for part in self.index.shards[number].parts:
+                self._check(part)
+            if path.name not in cache.protected(self.folder):
+                path.unlink()
+                return status.st_size
+        return 0
 
     def _work(self) -> None:
         """A background thread, which yields to training. When the process exits, it only completes its shard."""
@@ -196,11 +240,14 @@ class Store:
         try:
             with self._claimed(shard):
                 if not self.has(number):
-                    writer = tokens.Verbatim(self.index.vocab)
-                    tokens.write(self.path(number), [self._tokens_of(shard)], [], writer, _about(shard))
+                    rows = self._tokens_of(shard)
+                    self.room.make(sum(map(len, rows)) * tokens.dtype_for(self.index.vocab).itemsize)
+                    tokens.write(self.path(number), [rows], [], tokens.Verbatim(self.index.vocab), _about(shard))
         except OSError as error:
-            problem = f"cannot be written: {error.strerror}"
-            raise UserError(problem, file=str(self.folder), hint="see what `shoal cache` can free") from error
+            hint = "set XDG_CACHE_HOME to another folder, and resume"
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                hint = "free some space on that disk, or set XDG_CACHE_HOME to a folder on another one"
+            raise UserError(f"cannot be written: {error.strerror}", file=str(self.folder), hint=hint) from error
 
     def _tokens_of(self, shard: Shard) -> list[NDArray[Any]]:
         made = list[NDArray[Any]]()
@@ -223,7 +270,7 @@ class Store:
                         leftover.unlink(missing_ok=True)  # of a process that was killed
                     yield
                     return
-            time.sleep(_POLL_S)
+            cancellation.sleep(_POLL_S)
 
 
 @contextmanager

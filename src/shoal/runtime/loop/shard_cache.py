@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from shoal.data.shards import Index
+from shoal.data.shards.room import Room
 from shoal.errors import UserError
 
 
@@ -19,6 +20,11 @@ class ShardCache(Protocol):
     @property
     def is_origin(self) -> bool:
         """Whether this machine can make any shard, from its own files or from the Hub."""
+        ...
+
+    @property
+    def room(self) -> Room:
+        """Makes room for each shard that is made or stored."""
         ...
 
     def has(self, shard: int) -> bool: ...
@@ -50,12 +56,4 @@ class ShardCache(Protocol):
             ValueError: it is damaged, or of another shard.
             OSError: the disk is full.
         """
-        ...
-
-    def remove(self, shards: Sequence[int]) -> None:
-        """Delete these, except those with which a model is timed."""
-        ...
-
-    def room_bytes(self) -> float:
-        """How much may be added without taking the space that the run needs otherwise."""
         ...

@@ -174,5 +174,14 @@ def room_bytes(folder: Path) -> float:
     return free if math.isinf(_quota()) else min(free, _quota() / 2 - used_bytes())
 
 
+def room_beside(run: RunFolder, keep: int, checkpoint_bytes: float, folder: Path) -> float:
+    """`room_bytes`, less what a run on the same disk or under the same quota has yet to write: the checkpoints that it
+    will `keep`, one that replaces the oldest, and an export, which is smaller than one."""
+    if math.isinf(_quota()) and run.root.stat().st_dev != folder.stat().st_dev:
+        return room_bytes(folder)
+    written = cache.disk_bytes(run.checkpoints, run.replicas(""))
+    return room_bytes(folder) - max(0, keep * checkpoint_bytes - written) - 2 * checkpoint_bytes
+
+
 def _quota() -> float:
     return float(os.environ.get(QUOTA) or math.inf)

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 
 from shoal.core import loading
 from shoal.data.shards import Index, MissingShardError, ShardedCorpus, Store
 from shoal.errors import Notice, UserError
 from shoal.job import Job
-from shoal.runtime.members import cache_space
 from shoal.utils.pieces import Artifact
 
 FROM_MEMBERS = "this machine gets the corpus from the other members instead of the Hub"
@@ -68,15 +67,16 @@ class ShardFiles:
     """The `shoal.runtime.loop.shard_cache.ShardCache` of a member.
 
     Args:
-        reserve_bytes: disk space that is left for checkpoints.
+        spare_bytes: as in `Store`.
     """
 
-    def __init__(self, job: Job, reserve_bytes: float) -> None:
+    def __init__(self, job: Job, spare_bytes: Callable[[Path], float]) -> None:
         corpus = corpus_of(job)
         self.index = corpus.index
         self._store = corpus.store
-        self._reserve_bytes = reserve_bytes
-        self._first = {*first_shards(self.index, job)}
+        self._store.spare_bytes = spare_bytes
+        self.room = self._store.room
+        self.room.permanent.update(first_shards(self.index, job))
         self.is_origin = all(self._store.can_make(shard) for block in self.index.blocks for shard in block.shards)
 
     def has(self, shard: int) -> bool:
@@ -101,15 +101,3 @@ class ShardFiles:
 
     def put(self, shard: int, content: bytes) -> None:
         self._store.put(shard, content)
-
-    def remove(self, shards: Sequence[int]) -> None:
-        for shard in {*shards} - self._first:
-            with suppress(OSError):  # on Windows, another worker may be reading it
-                self._store.path(shard).unlink()
-
-    def room_bytes(self) -> float:
-        try:
-            self._store.folder.mkdir(parents=True, exist_ok=True)
-            return cache_space.room_bytes(self._store.folder) - self._reserve_bytes
-        except OSError:
-            return 0.0

@@ -27,6 +27,8 @@ from shoal.errors import Notice, UserError
 from shoal.job import AUTO
 from shoal.planners.overhead import compresses_gradients
 from shoal.runtime.elastic.layout import is_pooled
+from shoal.runtime.members import cache_space
+from shoal.runtime.members.shard_files import ShardFiles, has_shards
 from shoal.runtime.preparation import consent
 from shoal.runtime.preparation.prepare import Prepared
 from shoal.runtime.preparation.resources import (
@@ -119,7 +121,10 @@ def run_session(
         if device.type == "cpu" and not pooled and compresses_gradients(job):
             load_kernels(sum(piece.numel for block in plan.blocks for piece in block.slices))
 
-    shards = member and member.shards(checkpoint_bytes(job, plan))
+    local_bytes = checkpoint_bytes(job, plan) * len(prepared.workers)
+    spare_bytes = partial(cache_space.room_beside, prepared.folder, job.run.keep, local_bytes)
+    is_elastic = member is not None or job.run.on_failure == "continue"
+    shards = ShardFiles(job, spare_bytes) if is_elastic and has_shards(job) else None
     planned_bytes = [0.0 if pooled else plan.planned_bytes(peer)]
 
     def check_plan(proposed: Plan) -> None:

@@ -12,7 +12,7 @@ That hardly delays a group. A single friend has all that it needs from about the
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from itertools import groupby
 from typing import Any
 
@@ -87,6 +87,14 @@ class Distribution:
     def fallbacks(self, block: int) -> list[Peer]:
         """All members that can supply `block`."""
         return [peer for peer, stock in self._stocks.items() if stock.is_origin or peer in self._holders[block]]
+
+    def replaceable(self, peer: Peer, blocks: Sequence[int]) -> list[int]:
+        """Those of `blocks` that `peer` may delete. Without an origin, the first machine by name keeps its copy, so
+        that two do not rely on each other."""
+        if any(stock.is_origin for stock in self._stocks.values()):
+            return [*blocks]
+        earlier = {other for other, machine in self._machines.items() if machine < self._machines[peer]}
+        return [block for block in blocks if not earlier.isdisjoint(self._holders[block])]
 
     @property
     def _has_second_origin(self) -> bool:

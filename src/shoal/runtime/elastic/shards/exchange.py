@@ -25,6 +25,7 @@ from shoal.errors import BadMessage, PeerError
 from shoal.runtime.elastic import transfers
 from shoal.runtime.elastic.contents import MAX_PART_BYTES, Content, Download, Item
 from shoal.runtime.elastic.reports import Stock
+from shoal.runtime.elastic.shards.holdings import Holdings
 from shoal.runtime.loop.shard_cache import ShardCache
 
 SHARDS = "shards"
@@ -109,14 +110,10 @@ class _ShardDownload(Download):
 
 class ShardExchange:
     """Requests, serves and announces one member's shards. Its tasks belong to one membership epoch, but a download
-    keeps its parts.
+    keeps its parts."""
 
-    Args:
-        has_failed: whether a shard could not be made.
-    """
-
-    def __init__(self, world: World, cache: ShardCache, has_failed: Callable[[int], bool]) -> None:
-        self._has_failed = has_failed
+    def __init__(self, world: World, cache: ShardCache, holdings: Holdings) -> None:
+        self._holdings = holdings
         self._world = world
         self._cache = cache
         self._download = _ShardDownload(None, least_part_bytes=MAX_PART_BYTES)
@@ -252,12 +249,14 @@ class ShardExchange:
 
     async def _serve(self, world: World, message: Message, request: _ShardList) -> None:
         part = message.tag.part
+        self._holdings.hold(message.source, request.numbers)
         shards = await self._ready(request.numbers)
         try:
             content = await self._content(shards)
         except OSError:  # the cache has been cleared
             shards = []
             content = Content.sized(SHARDS, [])
+        self._holdings.hold(message.source, [shard for shard in request.numbers if shard not in shards])
         answer = pack_object(world, as_object(_ShardList(numbers=tuple(shards))))
         await world.send(message.source, Tag(GRANT, self._since, part), answer)
         if shards:
@@ -271,7 +270,7 @@ class ShardExchange:
         if cache.is_origin and (missing := [shard for shard in shards if not cache.has(shard)]):
             cache.prepare(missing)
             while self._world.now() < deadline and not all(
-                cache.has(each) or self._has_failed(each) for each in missing
+                cache.has(each) or self._holdings.has_failed(each) for each in missing
             ):
                 await self._world.sleep(POLL_S)
         return [shard for shard in shards if cache.has(shard)]

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
 
-from shoal.core.world import World
+from shoal.core.world import Peer, World
 from shoal.errors import UserError
 from shoal.runtime.elastic.reports import Stock
 from shoal.runtime.elastic.transfers import DISK
@@ -40,10 +41,19 @@ class Holdings:
         """The shard that this origin has tried to make since that failure."""
         self._retry_at = math.inf
         self._has_reported_disk = False
+        self._own: Collection[int] = ()
+        self._used: Sequence[int] = ()
+        self._later: Sequence[int] = ()
+        self._requests: dict[Peer, Sequence[int]] = {}
 
     @property
     def is_origin(self) -> bool:
         return self._cache.is_origin and self._failed_shard is None
+
+    @property
+    def has_origin(self) -> bool:
+        """Whether it can make its blocks again, if not necessarily now."""
+        return self._cache.is_origin
 
     @property
     def lasting_failure(self) -> UserError | None:
@@ -81,6 +91,37 @@ class Holdings:
 
     def _bytes(self, shards: Sequence[int]) -> int:
         return sum(map(self._index.shard_bytes, shards))
+
+    # ----------------------------------------------------------------------------------------------------------- room
+
+    def expect(self, own: Collection[int], used: Sequence[int], later: Sequence[int]) -> None:
+        """As `Room.expect`, in blocks. `own` are those that this member trains on next."""
+        new = [block for block in own if block not in self._own]
+        self._own = own
+        self._used = used
+        self._later = later
+        self._tell_room()
+        for block in new:  # another process may have deleted it until now
+            self.check(block)
+
+    def hold(self, peer: Peer, shards: Sequence[int]) -> None:
+        """Keep `shards` for `peer`, instead of those that it has asked for before."""
+        self._requests[peer] = shards
+        self._tell_room()
+
+    def _tell_room(self) -> None:
+        shards_in = self._index.shards_in
+        requested = [shard for peer in self._world.peers for shard in self._requests.get(peer, ())]
+        needed = [*shards_in(self._own), *requested]
+        self._cache.room.expect(needed, used=shards_in(self._used), later=shards_in(self._later))
+
+    def notice_deletions(self) -> bool:
+        """Whether shards have been deleted to make room. Their blocks are taken out of `blocks`."""
+        deleted = self._cache.room.deleted
+        shards = {deleted.popleft() for _ in range(len(deleted))}
+        if shards:
+            self.blocks = {block for block in self.blocks if shards.isdisjoint(self._index.blocks[block].shards)}
+        return bool(shards)
 
     # --------------------------------------------------------------------------------------------------- at an origin
 
@@ -137,20 +178,14 @@ class Holdings:
             self.blocks.add(block)
         return shards
 
-    async def make_room(self, shards: Sequence[int], dispensable: Callable[[], list[int]], *, is_urgent: bool) -> bool:
-        """Whether to fetch `shards`. For urgent ones, `dispensable` blocks are deleted in their order if need be."""
-        excess = self._bytes(shards) - await self._on_disk(self._cache.room_bytes)
-        if excess <= 0:
-            return True
+    async def may_fetch(self, shards: Sequence[int], *, is_urgent: bool) -> bool:
+        """Whether to fetch `shards`. If they are not urgent, they may only take the place of used ones."""
+        with suppress(OSError):
+            if await self._on_disk(partial(self._cache.room.make, self._bytes(shards), is_urgent=False)):
+                return True
         if self._keeps:
             self._keeps = False
             self._note("the disk is nearly full, so this machine keeps only the shards that it trains on next")
-        for block in dispensable() if is_urgent else ():
-            if excess > 0 and block in self.blocks:
-                deleted = self._index.blocks[block].shards
-                self.blocks.discard(block)
-                excess -= self._bytes(deleted)
-                await self._on_disk(partial(self._cache.remove, deleted))
         return is_urgent
 
     def record_full_disk(self, error: OSError) -> None:

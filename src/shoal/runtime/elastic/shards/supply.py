@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from typing import Any
 
 from shoal.core.world import Peer, Task, World
@@ -51,7 +52,7 @@ class Supply:
         self._monitor = monitor
         self.order = BlockOrder(cache.index, job.run.seed, job.batch.size, job.run.steps)
         self._holdings = Holdings(world, cache, self._note, keeps=job.run.prefetch and not run_options.is_host)
-        self._exchange = ShardExchange(world, cache, self._holdings.has_failed)
+        self._exchange = ShardExchange(world, cache, self._holdings)
         self._distribution: Distribution | None = None
         """The distribution of the current epoch, or of the last one."""
         self._drawn: Callable[[], Drawn] | None = None
@@ -78,6 +79,11 @@ class Supply:
         self._has_warned = False
 
     # ------------------------------------------------------------------------------------------------- between epochs
+
+    def revise(self, job: Job) -> None:
+        """Follow a new revision of the run's settings, from the next `begin` on."""
+        self._job = job
+        self.order = replace(self.order, steps=job.run.steps)
 
     async def report(self) -> Stock:
         await self._holdings.scan()
@@ -110,6 +116,7 @@ class Supply:
         role = decision.roles[world.me]
         self._is_settled = role in (Role.STANDBY, Role.RESERVE) and not self._awaited
         self._is_outdated = True
+        self._expect(self._distribution)
         bandwidths = [bandwidth for _, bandwidth in reports[world.me].links.near.values()]
         is_limited = role.takes_steps and len(decision.active) > 1 and self._monitor.links.measures and bandwidths
         self._exchange.begin(self._on_stock, BACKGROUND_SHARE * max(bandwidths) if is_limited else math.inf)
@@ -146,7 +153,10 @@ class Supply:
             return
         self._is_settled = self._is_settled or t > self._drawn().since
         self.advance(t)
+        earlier = self._required
         self._required = blocks_for_step(self._drawn(), self.order, t, world.me)
+        if self._required != earlier:
+            self._expect(distribution)
         began = world.now()
         shows_at = began + FIRST_REPORT_S
         while missing := [block for block in self._required if not self._holdings.check(block)]:
@@ -180,8 +190,10 @@ class Supply:
         holdings = self._holdings
         wanted: list[tuple[int, bool]] = []
         while True:
+            self._is_outdated |= holdings.notice_deletions()
             if holdings.poll() or holdings.is_origin != self._announced.is_origin or self._is_outdated:
                 self._is_outdated = False
+                self._expect(distribution)
                 self._publish(distribution)
                 wanted = self._wanted(distribution)
             if holdings.is_origin:
@@ -225,7 +237,7 @@ class Supply:
         world = self._world
         holdings = self._holdings
         shards = holdings.next_shards(block, REQUEST_BYTES)
-        if not shards or not await holdings.make_room(shards, self._dispensable(distribution), is_urgent=is_urgent):
+        if not shards or not await holdings.may_fetch(shards, is_urgent=is_urgent):
             return
         if block in self._awaited:
             self._show_wait(self._awaited)
@@ -242,17 +254,15 @@ class Supply:
             holdings.record_full_disk(error)
         holdings.check(block)
 
-    def _dispensable(self, distribution: Distribution) -> Callable[[], list[int]]:
-        """Lists the blocks that this member could delete: first those that the run has no more use for."""
-
-        def blocks() -> list[int]:
-            me = self._world.me
-            needed = distribution.needed(self._step)
-            own = {*self._required, *self._awaited, *distribution.upcoming(me, self._step)}
-            copies = [block for block in reversed(needed) if {*distribution.fallbacks(block)} - {me}]
-            return [block for block in (*sorted(self._holdings.blocks - {*needed}), *copies) if block not in own]
-
-        return blocks
+    def _expect(self, distribution: Distribution) -> None:
+        """Say which blocks may make room for others: the used ones, and then those that are needed last."""
+        me = self._world.me
+        needed = distribution.needed(self._step)
+        used = sorted({*range(len(self.order.index.blocks))} - {*needed})
+        later = needed if self._holdings.has_origin else distribution.replaceable(me, needed)
+        self._holdings.expect(
+            {*self._required, *self._awaited, *distribution.upcoming(me, self._step)}, used, later[::-1]
+        )
 
     def _publish(self, distribution: Distribution) -> None:
         """Tell the other members and the user what has changed."""
