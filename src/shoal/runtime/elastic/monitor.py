@@ -82,7 +82,7 @@ class Monitor:
 
     def __init__(self, world: World, links: KnownLinks, steps: int) -> None:
         self._world = world
-        self._steps = steps
+        self.steps = steps
         self.links = links
         self.speed = SpeedMeter()
         self._tests = LinkTests(world, links)
@@ -146,7 +146,7 @@ class Monitor:
         """Called once `decision` is known, before the members move their state."""
         me = self._world.me
         self._decision = decision
-        self._done = self._steps if decision.is_complete else decision.step
+        self._done = self.steps if decision.is_complete else decision.step
         self._tests.near = reports[me].links.near
         self._tests.inbound = {peer: report.links.near[me] for peer, report in reports.items() if peer != me}
         self._behind_slow_paths = [peer for ends in slow_paths(reports) if me in ends for peer in ends if peer != me]
@@ -267,7 +267,7 @@ class Monitor:
         gain = forecast.gain_with_speeds(speeds)
         lost_share = 1 - 1 / gain
         step_s = max(forecast.seconds(1), elapsed_s / max(1, done - self._first_step))
-        saved_s = lost_share * (self._steps - done) * step_s
+        saved_s = lost_share * (self.steps - done) * step_s
         is_repaid = saved_s > SUDDEN * self._agreement_s + PAYBACK * forecast.move_s
         if gain > SPEED_GAIN and is_repaid and lost_share * elapsed_s >= self._speed_backoff * forecast.move_s:
             self._done = done
@@ -336,7 +336,7 @@ class Monitor:
         patience_s = PATIENCE * (measuring_s if self._link_backoff > 1 else SHORTEST_MEASUREMENT_S)
         interval_s = self._link_backoff * patience_s * max(1.0, len(self._world.peers) / MOST_TESTERS)
         is_due = now - max(links.measured_at, self._tested_at) > interval_s
-        is_repaid = forecast.seconds(self._steps - self._done) > patience_s
+        is_repaid = forecast.seconds(self.steps - self._done) > patience_s
         if is_due and is_repaid and self._tests.near:
             self._tested_at = now
             if self._could_gain is None:
@@ -400,7 +400,7 @@ class Monitor:
         active = self._decision.active
         affordable_s = self._affordable_s(forecast)
         stall_s = min(max(STALL_S, forecast.step_s, self._hiccup_s), affordable_s)
-        is_over = self._done >= self._steps
+        is_over = self._done >= self.steps
         echoes: dict[Peer, float] = {}
         for peer in forecast.dispensable:
             if peer not in active:
@@ -426,7 +426,7 @@ class Monitor:
         """The limits during a meeting. Only members without steps are bypassed: others may be waiting for their state,
         or have the only copy."""
         members = self._world.members
-        if self._decision is None or not self._follows_links or self._done >= self._steps:
+        if self._decision is None or not self._follows_links or self._done >= self.steps:
             return StallLimits(overdue_s=STALL_S, workers=())
         followers = self._decision.followers
         others = [peer for peer in members.peers if peer not in (*self._decision.active, *members.bypassed)]
@@ -445,5 +445,5 @@ class Monitor:
         if not forecast.lag:
             return LONGEST_STALL_S
         delivered = max(0, self._done - forecast.lag)
-        seconds = forecast.seconds(RUN_SHARE * self._steps + DONE_SHARE * delivered)
+        seconds = forecast.seconds(RUN_SHARE * self.steps + DONE_SHARE * delivered)
         return min(max(SHORTEST_STALL_S, seconds), LONGEST_STALL_S)

@@ -15,6 +15,7 @@ from shoal.cluster.pass_cost import PassCost
 from shoal.core.state.best import Best, latest
 from shoal.core.world import Peer
 from shoal.runtime.loop.attendance import Attendance
+from shoal.runtime.loop.settings import Order, Revision
 
 UNMEASURED_LINK = (0.1, 1e6)
 """The latency in seconds and the bytes per second that are assumed for an unmeasured link."""
@@ -90,6 +91,8 @@ class MemberProgress:
         is_kept: as in `RunOptions`.
         evaluation: the fields of the final model's ``eval`` report, if it has that model and knows them.
         settled: the final model needs no further evaluation or checkpoint for its sake.
+        revision: its version of the run's settings.
+        order: its user's request to change them. Only a host's counts.
     """
 
     admitted: bool = False
@@ -109,6 +112,8 @@ class MemberProgress:
     is_kept: bool = False
     evaluation: Mapping[str, Any] = field(default_factory=dict[str, Any])
     settled: bool = False
+    revision: Revision | None = None
+    order: Order | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
