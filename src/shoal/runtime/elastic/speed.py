@@ -11,6 +11,7 @@ from statistics import median
 from typing import NamedTuple
 
 from shoal.cluster.pass_cost import PassCost
+from shoal.runtime.elastic.reports import Compute
 
 RECENT = 9
 """The number of latest steps whose median time gives the speed."""
@@ -58,6 +59,10 @@ class SpeedMeter:
     def last_samples(self) -> float:
         """The number of samples in the last timing."""
         return self._recent[-1].samples if self._recent else 0.0
+
+    def report(self) -> Compute:
+        """The measurements for this member's report."""
+        return Compute(speed=self.samples_per_s, pass_cost=self.pass_cost)
 
     def seconds(self, samples: float) -> float:
         """The expected time for `samples`, once there is a timing."""
