@@ -8,6 +8,7 @@ import shutil
 import threading
 import time
 from concurrent.futures import CancelledError, ThreadPoolExecutor
+from urllib.parse import quote
 
 import huggingface_hub
 import pyarrow
@@ -175,6 +176,20 @@ def test_read_survives_failures_a_rate_limit_and_broken_answers(hub, file, monke
     hub.range_limit = 100_000
     assert file.read(10, 10**9) == hub.repositories["zoo/web"].files[file.path][10:]
     assert {56, 71} <= {*waits} and "for the Hub's rate limit" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("status", [401, 403, 404, 408])
+def test_a_refusal_after_a_redirect_is_repeated_and_is_an_outage_if_it_lasts(hub, file, monkeypatch, status):
+    hubs.hurry(monkeypatch)
+    storage = f"http://localhost:{hub.server_port}/datasets/zoo/web/resolve/{file.commit}/{quote(file.path)}"
+    failure = [(302, {"Location": storage}), (status, {})]
+    hub.failures += failure * 8
+    assert file.read(0, 100) == hub.repositories["zoo/web"].files[file.path][:100]
+
+    hubs.hurry(monkeypatch, patience_s=0.02)
+    hub.failures += failure * 1000
+    with pytest.raises(Outage, match=f"HTTP status {status}"):
+        file.read(0, 100)
 
 
 @pytest.mark.parametrize(
