@@ -130,11 +130,15 @@ def assign(reports: States, tuner: Tuner, *, steps: int, host: Peer) -> Assignme
 
 
 def recovery_of(
-    assignment: Assignment, continuing: States, sizes: Sequence[int], links: Mapping[Peer, MemberLinks]
+    assignment: Assignment,
+    continuing: States,
+    sizes: Sequence[int],
+    links: Mapping[Peer, MemberLinks],
+    everyone: States | None = None,
 ) -> RecoveryPlan:
     """The moves and the remaining samples that follow from `assignment`. See `plan_recovery`."""
     stays_local = assignment.version is not None or bool(assignment.get_weights)
-    recovery = plan_recovery(continuing, sizes, links, local=stays_local)
+    recovery = plan_recovery(continuing, sizes, links, local=stays_local, everyone=everyone)
     if assignment.choice.options is None:
         return recovery
     moves = () if stays_local else tuple(replace(move, mixing=ADAPTIVE) for move in recovery.transfers)

@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, reduce
+from itertools import takewhile
 from operator import or_
 
 from shoal.core.world import Peer
@@ -132,6 +133,15 @@ class BucketMove(Move):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Discarded:
+    """A lineage that does not go on, whose `members` have trained on `samples` since its split, up to `step`."""
+
+    members: tuple[Peer, ...]
+    step: int
+    samples: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryPlan:
     """How the members continue after a change.
 
@@ -144,8 +154,9 @@ class RecoveryPlan:
         alone: member → samples whose work only that member holds, and which its failure would lose.
         kept: departed member → the step up to which its work survives.
         again: samples drawn again after failures, since the run began.
-        twice: samples that both sides of a partition trained on, since the run began.
+        twice: samples that both sides of a partition trained on, or that a discarded one did, since the run began.
         dropped: as in `MemberState`.
+        discarded: the present members' lineages whose work does not enter the resulting state.
         late: joiners, which wait for a complete state while the others may advance.
     """
 
@@ -159,6 +170,7 @@ class RecoveryPlan:
     twice: int
     late: tuple[Peer, ...]
     dropped: tuple[str, ...] = ()
+    discarded: tuple[Discarded, ...] = ()
     durations: Mapping[str, float] = field(default_factory=dict)
 
 
@@ -168,21 +180,23 @@ def plan_recovery(
     links: Mapping[Peer, MemberLinks] | None = None,
     *,
     local: bool = False,
+    everyone: Mapping[Peer, MemberState] | None = None,
 ) -> RecoveryPlan:
-    """The recovery plan that follows from all members' reports.
+    """The recovery plan that follows from the reports of the members that go on.
 
     Args:
         sizes, links: the bytes of each bucket and the members' links, by which the senders are chosen.
         local: whether the next epoch takes local steps. When local steps end, the members' models are averaged.
+        everyone: the reports of all members, if some stand by or have given their states up.
     """
+    everyone = everyone or reports
     heads = _merging_heads(reports)
-    leases = _skipped(reports.values())
+    leases = _skipped(everyone.values())
     if not heads:
         return RecoveryPlan(
             transfers=(), leases=leases, lines={}, trunk=None, alone={}, kept={}, again=0, twice=0, late=()
         )
-    abandoned = sides_of(reports)
-    partitions = {line: abandoned.pop(line) for line in heads}
+    partitions = {line: side for line, side in sides_of(reports).items() if line in heads}
     if len(heads) == 1:
         (partition,) = partitions.values()
         head = next(iter(partition.values()))
@@ -203,10 +217,21 @@ def plan_recovery(
     continuing = [report for partition in partitions.values() for report in partition.values()]
     lines = {name: start for report in continuing for name, start in report.lines.items()}
     dropped = dict.fromkeys(name for report in continuing for name in report.dropped)
-    ancestries = {line: next(iter(side.values())).lines for line, side in abandoned.items()}
-    # The members of one side may arrive at several meetings.
-    uncounted = {line: side for line, side in abandoned.items() if dropped.keys().isdisjoint(ancestries[line])}
-    dropped |= dict.fromkeys(name for line in uncounted for name in ancestries[line] if name not in lines)
+    twice = max(report.twice for report in continuing) + _count_duplicates(partitions)
+    discarded: list[Discarded] = []
+    for line, side in sides_of(everyone).items():
+        ancestry = next(iter(side.values())).lines
+        if line in lines or not ancestry.keys().isdisjoint(heads):
+            continue
+        own = {name: start for name, start in ancestry.items() if name not in lines}
+        done = _sample_account(line, side).leases
+        if (samples := _samples_since(own, done, side.values())) > 0:
+            step = max(report.done for report in side.values())
+            discarded.append(Discarded(members=tuple(sorted(side)), step=step, samples=samples))
+        # A side may come to several meetings, and train on in between.
+        uncounted = {name: own[name] for name in takewhile(lambda name: name not in dropped, reversed(own))}
+        twice += max(0, _samples_since(uncounted, done, side.values())) if uncounted else 0
+        dropped.update(dict.fromkeys(own))
     return RecoveryPlan(
         transfers=tuple(_transfers(reports, partitions, weights, sizes, links or {}, averaged)),
         leases=leases,
@@ -216,8 +241,9 @@ def plan_recovery(
         alone={peer: learnt for line in heads if line not in averaged for peer, learnt in progress[line].alone.items()},
         kept={peer: step for each in progress.values() for peer, step in each.kept.items() if peer not in reports},
         again=max(report.again for report in continuing) + sum(each.again for each in progress.values()),
-        twice=max(report.twice for report in continuing) + _count_duplicates(partitions | uncounted, heads),
+        twice=twice,
         dropped=tuple(dropped),
+        discarded=tuple(discarded),
         late=tuple(peer for peer, report in sorted(reports.items()) if report.line == NEW),
     )
 
@@ -376,12 +402,8 @@ def _trained_on(
             yield from ((t, start, stop) for start, stop in drawn.spans(t, peer))
 
 
-def _count_duplicates(partitions: Mapping[str, Mapping[Peer, MemberState]], heads: Collection[str]) -> int:
-    """The number of samples that several lineages trained on after they diverged.
-
-    Args:
-        partitions: the `heads`, followed by the abandoned lineages, all of whose samples are trained on again.
-    """
+def _count_duplicates(partitions: Mapping[str, Mapping[Peer, MemberState]]) -> int:
+    """The number of samples that several of the lineages which are merged trained on after they diverged."""
     progress = {line: _sample_account(line, partition) for line, partition in partitions.items()}
     lines = {line: next(iter(partition.values())).lines for line, partition in partitions.items()}
     starts = {
@@ -401,7 +423,7 @@ def _count_duplicates(partitions: Mapping[str, Mapping[Peer, MemberState]], head
             (a, next(name for name in lines[a] if name not in lines[b]))
             for a, b in ((line, relative), (relative, line))
         ]
-        both = done & progress[line].leases if line in heads else progress[line].leases
+        both = done & progress[line].leases
         if all(name in starts for _, name in diverged):
             shared = (starts[diverged[0][1]] & starts[diverged[1][1]]) | skipped
             twice += (both | shared).seen - shared.seen
