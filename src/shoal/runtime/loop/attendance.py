@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
@@ -23,17 +23,20 @@ class Furthest:
     Args:
         generation: the number of the run's returns to a checkpoint. Steps of an earlier generation do not count.
         holders: the members that have the model after that step.
-        step_s: the time that a step took them; 0.0 if unknown.
+        is_given_up: members have gone on from an earlier step, so nobody waits for this one any more.
     """
 
     generation: int = 0
     step: int = 0
     holders: tuple[Peer, ...] = ()
-    step_s: float = 0.0
+    is_given_up: bool = False
 
     def __or__(self, other: Furthest) -> Furthest:
         """The later of two records."""
-        return max(self, other, key=lambda each: (each.generation, each.step, each.holders, each.step_s))
+        if (self.generation, self.step) != (other.generation, other.step):
+            return max(self, other, key=lambda each: (each.generation, each.step))
+        holders = tuple(sorted({*self.holders, *other.holders}))
+        return replace(self, holders=holders, is_given_up=self.is_given_up or other.is_given_up)
 
 
 @dataclass(slots=True, kw_only=True)

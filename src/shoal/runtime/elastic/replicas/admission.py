@@ -31,6 +31,7 @@ class Admission:
         base_step: the steps that `base` contains.
         catching_up: they wait for a snapshot. The `receivers` among them get it in this epoch.
         snapshot, snapshot_step: the base that they get, which is a new one if it has no name yet, and its steps.
+        receiving_s: the time that the quickest of `catching_up` needs for it, with a sender's whole uplink.
         period: that with which all of them will train.
         retry_at: if there are no receivers, the step at which the agreed weights will be recent enough for a snapshot.
     """
@@ -42,6 +43,7 @@ class Admission:
     receivers: tuple[Peer, ...] = ()
     snapshot: str = ""
     snapshot_step: int = 0
+    receiving_s: float = 0.0
     period: int = 0
     retry_at: int | None = None
 
@@ -109,9 +111,9 @@ def admit(
     admission = Admission(promoted=tuple(promoted), base=base, base_step=base_step)
     if not catching_up:
         return admission
-    admission = replace(admission, catching_up=tuple(catching_up), period=period)
-    snapshot = shelves.begun_snapshot()
     seconds = {peer: shelves.receiving_s(peer, tuner) for peer in catching_up}
+    admission = replace(admission, catching_up=tuple(catching_up), receiving_s=min(seconds.values()), period=period)
+    snapshot = shelves.begun_snapshot()
     begun = [peer for peer in catching_up if shelves.received(peer)]
     if base and base == shelves.snapshot:  # a new one would be the same
         snapshot = base
