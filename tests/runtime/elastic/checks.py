@@ -356,6 +356,8 @@ def ingredients(played: Played) -> set[str]:
         "faulty member set aside": bool(invariants.set_aside(played)),
         "strides": any(sum(each["shares"].values()) > schedule.batch for each in choices),
         "shards": bool(played.events_of("shards")),
+        "full disk": any(disk.has_made_room for disk in played.disks.values()),
+        "full disk of an origin": any(disk.has_made_room and disk.is_origin for disk in played.disks.values()),
         "ended by the host": played.ending is not None,
         "ended by a host that had left": played.ending is not None and played.ending.began == schedule.ended_at,
         "finished apart": any(map(invariants.says_it_is_apart, played.finishers.values())),

@@ -6,8 +6,8 @@ algorithm gives samples to every member whatever that costs, so it gets neither 
 without an adapter keeps one copy of each shard, so only one of its members fails.
 
 **Later seeds.** From `WIDER_FROM` on, a schedule may also have routers, and one path that is cut or slow. From
-`CLUBS_FROM` on, it may have the kinds of `wider`, or be one of `large_groups`. Each of these has its own random
-numbers, so that a new kind leaves earlier seeds as they are.
+`CLUBS_FROM` on, it may have the kinds of `wider`, or be one of `large_groups`, and still later ones have finite
+`disks`. Each of these has its own random numbers, so that a new kind leaves earlier seeds as they are.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
 
-from runtime.elastic import large_groups, wider
+from runtime.elastic import disks, large_groups, wider
 from runtime.elastic.schedules import (
     ADAPTIVE,
     AWAY,
@@ -41,6 +41,10 @@ TIMING_SHARE = 0.1
 
 
 def draw(seed: int) -> Schedule:
+    return disks.with_disks(_draw(seed))
+
+
+def _draw(seed: int) -> Schedule:
     random = Random(seed)
     if seed >= CLUBS_FROM and Random(f"size {seed}").random() < TIMING_SHARE:
         return large_groups.draw(seed)

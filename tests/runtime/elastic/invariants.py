@@ -8,7 +8,7 @@ from itertools import combinations, pairwise
 
 import torch
 
-from runtime.elastic import materials
+from runtime.elastic import disks, materials
 from runtime.elastic.large_groups import QUIET_S
 from runtime.elastic.playing import Launch, Played
 from runtime.elastic.schedules import AWAY, DETECTION_S, FOR_GOOD, SLOW, TIMING, Event
@@ -346,3 +346,4 @@ def _used_transfers(played: Played) -> Iterator[str]:
 def _held_shards(played: Played) -> Iterator[str]:
     for member, shard in sorted(played.unheld):
         yield f"shards: {member} trains on shard {shard} without having it"
+    yield from disks.problems(played.disks)

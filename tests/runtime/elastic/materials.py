@@ -159,7 +159,8 @@ def index_of(schedule: Schedule) -> Index:
     """The shards of one pass, which is the run."""
     if schedule.layout == TIMING:
         return Index.synthetic(blocks=100, shards=2, windows=schedule.steps * schedule.batch // 100, sequence=512)
-    return Index.synthetic(blocks=8, shards=2, windows=schedule.steps * schedule.batch // 8, sequence=4)
+    windows = 4 if schedule.disk_blocks else schedule.steps * schedule.batch // 8  # a disk holds many blocks
+    return Index.synthetic(blocks=schedule.steps * schedule.batch // windows, shards=2, windows=windows, sequence=4)
 
 
 def uplink_bytes_per_s(schedule: Schedule) -> float:

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from runtime.elastic import materials, test_faulty_members
+from runtime.elastic.disks import Disk
 from runtime.elastic.schedules import MOST_STRIDE, TIMING, Event, Schedule
 from shoal.core.world import World
 from shoal.runtime.elastic import controller
@@ -20,7 +21,6 @@ from shoal.runtime.step.trainer import Trainer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Fault, Freeze, Partition, Router, Strain
-from shoal.simulation.virtual.shard_cache import VirtualShardCache
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.wire import Wire
 from shoal.transport.peering.lobby import LAST_WORD_S
@@ -86,6 +86,7 @@ class Played:
     epochs: int = 0
     announced: dict[str, materials.Weights] = field(default_factory=dict)
     unheld: set[tuple[str, int]] = field(default_factory=set)
+    disks: dict[str, Disk] = field(default_factory=dict)
     second_ending: Launch | None = None
 
     @property
@@ -173,11 +174,10 @@ class _Members:
         self._plan = materials.plan_of(schedule)
         self._cluster = materials.cluster_of(schedule)
         self._is_numeric = schedule.layout != TIMING
-        self._shards: dict[str, VirtualShardCache] = {}
+        self._shards: dict[str, Disk] = {}
         if schedule.has_shards:
             index = materials.index_of(schedule)
-            origins = schedule.host, schedule.anchor
-            self._shards = {member: VirtualShardCache(index, is_origin=member in origins) for member in schedule.speeds}
+            self._shards = played.disks = {member: Disk(schedule, index, member) for member in schedule.speeds}
 
     def simulation(self, faults: Sequence[Fault]) -> Simulation:
         timing = {"numeric": False, "span_limit": 0, "wire": Wire(self._job.run.peer_deadline)}

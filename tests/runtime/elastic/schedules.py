@@ -9,7 +9,7 @@ A schedule in timing mode has the job and the machines of `crowds` instead.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 TIMING = "timing"
@@ -123,6 +123,7 @@ class Schedule:
         batch: the job's size. A smaller one than `BATCH` is adjustable, so that a group takes strides.
         period: of streamed deltas, if the job asks for them; otherwise 0.
         has_shards: the corpus is sharded, and only the host and the anchor have it at first.
+        disk_blocks: member → the blocks of shards that its disk holds, if it is finite.
         defects: the faulty members.
     """
 
@@ -141,6 +142,7 @@ class Schedule:
     batch: int = BATCH
     period: int = 0
     has_shards: bool = False
+    disk_blocks: dict[str, int] = field(default_factory=dict)
     defects: tuple[Defect, ...] = ()
     events: tuple[Event, ...] = ()
 
@@ -202,6 +204,7 @@ class Schedule:
         job += f" of {self.batch} samples" if self.batch != BATCH else ""
         job += f", period {self.period}" if self.period else ""
         job += ", shards" if self.has_shards else ""
+        job += f" on disks of {self.disk_blocks} blocks" if self.disk_blocks else ""
         links = f"slow links of {self.slow_bits} bits" if self.slow_bits else "fast links"
         jitter = f" with {self.jitter_s:g} s of jitter" if self.jitter_s else ""
         routers = f"; routers, which redial after {self.redial_s:.1f} s" if self.redial_s else ""

@@ -90,6 +90,11 @@ def train_on_an_absent_shard(played: Played) -> None:
     played.unheld.add(("b", 0))
 
 
+def overfill_a_disk(played: Played) -> None:
+    played.disks["b"].capacity_bytes = 1
+    played.disks["a"].refused.append(0)
+
+
 def blame_a_sound_member(played: Played) -> None:
     played.schedule = replace(played.schedule, defects=(Defect("a", "deltas", 1000),))
 
@@ -140,6 +145,7 @@ MUTATIONS: list[tuple[Schedule, Mutation, list[str]]] = [
     (ENDED, name_a_reached_member, ["end: b is said not to answer"]),
     (ENDED, warn_at_the_second_end, ["end: after"]),
     (ENDED, train_on_an_absent_shard, ["shards:"]),
+    (ENDED, overfill_a_disk, ["disk: b holds", "disk: a has no room"]),
     (FAULTY, blame_a_sound_member, ["suspicion: b is sound"]),
     (FAULTY, forget_a_suspicion, ["suspicion: b is set aside"]),
     (LARGE, halve_the_pace, ["pace:"]),
