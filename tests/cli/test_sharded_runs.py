@@ -1,4 +1,4 @@
-"""Runs on a corpus of several blocks: their order, and what they do when their files or the cache change."""
+"""Runs on a corpus of several blocks: their order, and what they do when their files, the cache or the Hub fail."""
 
 from __future__ import annotations
 
@@ -6,19 +6,24 @@ import json
 import shutil
 import threading
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from sharded import shrink, write_texts
+import hub_repositories
+import hubs
+from sharded import shrink, text_of, write_texts
 from shoal.core.state.checkpoint import committed
+from shoal.data.shards import hub as hub_reader
 from shoal.data.shards import indexing
 from shoal.data.shards.corpus import BlockWindows
 from shoal.data.shards.index import GROUP_BLOCKS
-from shoal.errors import Notice
+from shoal.errors import Notice, UserError
+from shoal.runtime.loop import shard_wait
 from shoal.runtime.loop.epoch_loop import Training
+from shoal.runtime.loop.reporting import Report
 from shoal.utils.cache import disk_bytes
 from task_jobs import write_job
 
@@ -141,3 +146,65 @@ def test_a_file_that_is_edited_during_a_run_stops_it_with_a_checkpoint(
             path.write_bytes(text)
         with warnings.catch_warnings(action="ignore", category=Notice):
             assert final_loss(shoal, *command, "--resume") == final_loss(shoal, *command, "--set", "name=whole")
+
+
+@pytest.fixture
+def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[hub_repositories.Server]:
+    """The job reads a dataset on this server, which goes away when training begins."""
+    with hub_repositories.serving(tmp_path / "cache", monkeypatch) as server:
+        texts = [text_of("prose", 200, number) for number in range(200)]
+        commit = server.add("zoo/web", hub_repositories.parquet_files(texts, files=2, rows_per_group=2)).head
+        job = Path("job.toml")
+        job.write_text(job.read_text().replace('"text"', f'"zoo/web@{commit}:default:train"'))
+        monkeypatch.setattr(hub_reader, "LARGEST_PIECE_BYTES", 512)
+        monkeypatch.setattr(shard_wait, "ROUND_S", 0.05)
+        monkeypatch.setattr(shard_wait, "RETRY_S", 0.0)
+        hubs.hurry(monkeypatch, patience_s=0.02)
+        begin = Training.begin
+
+        async def fail_and_begin(training: Training) -> None:
+            if training.job.name != "whole":
+                server.fault = hubs.Fault(503, "resolve")
+            await begin(training)
+
+        monkeypatch.setattr(Training, "begin", fail_and_begin)
+        yield server
+
+
+def during_outage(monkeypatch: pytest.MonkeyPatch, act: Callable[[Training], object]) -> list[str]:
+    """Call `act` once the run has said ten times that it waits for the Hub. Returns the list of its messages."""
+    texts = list[str]()
+    tell = Training.tell
+
+    def listen(training: Training, report: Report) -> None:
+        tell(training, report)
+        if training.world.me == training.peers[-1] and report.kind in ("note", "waiting"):
+            texts.append(report.fields["text"])
+            if texts.count("waiting for the Hugging Face Hub") == 10:
+                assert committed(Path(RUN, "checkpoints")) == [training.history.done] != [0]
+                act(training)
+
+    monkeypatch.setattr(Training, "tell", listen)
+    return texts
+
+
+def test_a_run_saves_during_an_outage_of_the_hub_and_ends_with_the_same_model(
+    shoal: Shoal, hub: hub_repositories.Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command = ("simulate", "job.toml", "--workers", 2)
+    texts = during_outage(monkeypatch, lambda training: setattr(hub, "fault", None))
+    loss = final_loss(shoal, *command)
+
+    assert sum("cannot be reached (HTTP status 503): the run saves" in text for text in texts) == 1
+    assert "the Hub answers again" in texts
+    assert loss == final_loss(shoal, *command, "--set", "name=whole")
+
+
+@pytest.mark.usefixtures("hub")
+def test_all_workers_stop_during_an_outage_if_one_is_asked_to(shoal: Shoal, monkeypatch: pytest.MonkeyPatch) -> None:
+    during_outage(monkeypatch, lambda training: training.history.record_error(UserError("the last one is stopped")))
+    ran = shoal("simulate", "job.toml", "--workers", 2, "--json")
+
+    summary = json.loads(ran.out.splitlines()[-1])
+    assert [failure["text"] for failure in summary["failures"]] == ["the last one is stopped"]
+    assert committed(Path(RUN, "checkpoints")) == [summary["step"]]

@@ -6,6 +6,7 @@ import gc
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
@@ -32,6 +33,7 @@ class RunOptions:
         shared_code: names of the user's code that one member can run for all: the reward functions of `rollouts`.
             Without such a member they wait.
         runs_shared_code: this member can.
+        spare_bytes: the space that shards may take in a folder of the cache, beside the run's checkpoints.
         is_kept: this worker has finished the run before, and resumes only to hand the result over.
         take_order: returns each request to change the settings once.
     """
@@ -54,6 +56,7 @@ class RunOptions:
     local_workers: Collection[Peer] | None = None
     byte_s: float = 0.0
     shards: ShardCache | None = None
+    spare_bytes: Callable[[Path], float] | None = None
     drops_steps: bool = False
     is_host: bool = False
     keep_s: float = 0.0

@@ -302,6 +302,11 @@ class Training:
             return self._evaluator.mean.copy
         return (await self._evaluator.refreshed_mean(t)).copy
 
+    async def save_now(self) -> None:
+        """Write and commit a checkpoint, for which all workers have stopped before the same step."""
+        await self._save(self.history.done, counted=False)
+        await self.flush()
+
     async def save_alone(self) -> None:
         """Write a checkpoint that is complete without the others."""
         if self.saver is not None:

@@ -13,8 +13,7 @@ from functools import partial
 
 from shoal.core.plan import Plan
 from shoal.core.world import Members, Peer, Work, World
-from shoal.data.shards.corpus import BlockWindows
-from shoal.errors import PeerError, UserError
+from shoal.errors import PeerError
 from shoal.job import Job
 from shoal.runtime.loop.checkpointing import OnSaved, Saver
 from shoal.runtime.loop.epoch import Epoch, RunOptions
@@ -28,7 +27,6 @@ from shoal.runtime.step.handshake import agree
 from shoal.runtime.step.setup import Executor, ModelPart, Parts, hello
 
 LOAD = Work("load", lane="to_device", slow=True)
-TOKENISE = Work("data", slow=True)
 
 
 class Membership(ABC):
@@ -135,7 +133,6 @@ class Fixed(Membership):
         self._plan = plan
         self._run_options = run_options
         self._history = history
-        self._made_blocks = set[int]()
 
     async def prepare(self) -> None:
         executor = self._executor(self._plan)
@@ -152,26 +149,6 @@ class Fixed(Membership):
                 self._first_parts.trainer.hosted.check_departure(peer, self._history.done)
             self._plan = remaining(self._plan, members)
         return members
-
-    async def before_step(self) -> None:
-        """Make the shards that any worker needs for the step. If one cannot be made, all stop before that step."""
-        loaded = self._first_parts.loaded
-        history = self._history
-        if loaded is None or self._job.data.private or not isinstance(train := loaded.corpus.train, BlockWindows):
-            return
-        size = self._job.batch.size
-        samples = train.ids_at(self._job.run.seed, history.done * size, (history.done + 1) * size)
-        blocks = {*map(train.index.block_of, samples)} - self._made_blocks
-        self._made_blocks |= blocks
-        shards = [shard for block in blocks for shard in train.index.blocks[block].shards if not train.store.has(shard)]
-        if not shards or self._run_options.should_stop():
-            return
-        began = self._world.now()
-        try:
-            await self._world.run(partial(train.store.make, shards), TOKENISE)
-        except UserError as error:
-            history.record_error(error)
-        self._world.event("data", step=history.done, seconds=self._world.now() - began)
 
     async def enter(self, last: Parts | None) -> Epoch:
         world = self._world

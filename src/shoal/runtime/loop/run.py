@@ -32,6 +32,7 @@ from shoal.runtime.loop.membership import Membership
 from shoal.runtime.loop.report_fields import DoneFields, MembersFields, WaitingFields
 from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.served_model import served_model
+from shoal.runtime.loop.shard_wait import ShardWait
 from shoal.runtime.loop.step_reports import start_fields
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.compute import is_data_failure
@@ -284,13 +285,14 @@ class Run:
     async def _train(self) -> Event:
         training = self._current
         history = self._history
+        shard_wait = ShardWait(training)
         await training.begin()
         while not history.is_at_end and not history.has_final_model:
             if await self._membership.regroup() != self._members:
                 await training.pause(save=training.epoch.saves_on_change)
                 return await self._leave_epoch()
             await self._membership.before_step()
-            if not await training.stopping.may_begin(history.done):
+            if not (await shard_wait.before_step() and await training.stopping.may_begin(history.done)):
                 break
             if self._chat is not None and training.stopping.pauses_before(history.done):
                 with interlude(self._world, "chat"), history.interval.untimed():

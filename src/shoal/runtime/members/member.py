@@ -13,7 +13,6 @@ from shoal.mixing.job_prices import trains_all_weights
 from shoal.runtime.hooks.ledger import LedgerFiles
 from shoal.runtime.loop.weights import Weights
 from shoal.runtime.members import manifest, reachability
-from shoal.runtime.members.shard_files import ShardFiles, has_shards
 from shoal.runtime.members.status import StatusLobby, WorkerStatus
 from shoal.runtime.members.totals_exchange import TotalsExchange
 from shoal.runtime.preparation.prepare import Prepared
@@ -29,8 +28,6 @@ from shoal.transport.peering.keys import key_part, machine_secret, public_key, s
 
 FIRST_S = 60.0
 """How long the other workers of a machine that begins a run wait for the first."""
-CHECKPOINTS = 3
-"""Shards that a member keeps for the others leave room for so many."""
 
 
 class Member:
@@ -54,7 +51,6 @@ class Member:
         self._lobby: StatusLobby | None = None
         self.doing = WorkerStatus(prepared.job.run.steps, prepared.workers, prepared.job.model.task)
         self.ledger = ledger_of(prepared.folder, peer)
-        self._job = prepared.job
         self.is_host = network.is_host
         self.keep_s = network.keep_s
         self.ends_run = network.is_ending
@@ -107,10 +103,6 @@ class Member:
     def weights(self, world: World) -> Weights:
         assert self._lobby is not None
         return manifest.weights(self._network.root, self._lobby.downloader, world.event)
-
-    def shards(self, checkpoint_bytes: float) -> ShardFiles | None:
-        """None unless the members exchange the shards of a corpus."""
-        return ShardFiles(self._job, CHECKPOINTS * checkpoint_bytes) if has_shards(self._job) else None
 
     @property
     def turned_away(self) -> str:

@@ -157,6 +157,7 @@ def run_session(
             check_plan=check_plan,
             weights=member and member.weights(world),
             shards=shards,
+            spare_bytes=spare_bytes,
             logs=member and MemberLogs(prepared.folder, peer, trace, local=prepared.workers),
             local_workers=member and prepared.workers,
             ledger=member and member.ledger,
