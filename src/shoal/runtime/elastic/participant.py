@@ -65,9 +65,7 @@ class Participant:
     def compute(self, speed: SpeedMeter) -> Compute:
         """The speed and the micro-batch size for this member's report."""
         pipeline = self.parts.trainer.pipeline
-        return Compute(
-            speed=speed.samples_per_s, is_rough=pipeline.generates, pass_cost=speed.pass_cost, micro=pipeline.micro
-        )
+        return replace(speed.report(), is_rough=pipeline.generates, micro=pipeline.micro)
 
     @property
     def holds_whole_model(self) -> bool:
