@@ -13,6 +13,7 @@ from typing import Any
 from shoal.cluster import Device, Host
 from shoal.cluster.pass_cost import PassCost
 from shoal.core.state.best import Best, latest
+from shoal.core.state.soundness import Verdict
 from shoal.core.world import Peer
 from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.settings import Order, Revision
@@ -93,6 +94,7 @@ class MemberProgress:
         settled: the final model needs no further evaluation or checkpoint for its sake.
         revision: its version of the run's settings.
         order: its user's request to change them. Only a host's counts.
+        verdict: what it knows of the model's soundness.
     """
 
     admitted: bool = False
@@ -114,6 +116,7 @@ class MemberProgress:
     settled: bool = False
     revision: Revision | None = None
     order: Order | None = None
+    verdict: Verdict = field(default_factory=Verdict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
