@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from random import Random
 
 from runtime.elastic.schedules import TIMING, Schedule
@@ -28,30 +28,36 @@ def with_disks(schedule: Schedule) -> Schedule:
     return replace(schedule, has_shards=True, disk_blocks=blocks)
 
 
-class Disk(VirtualShardCache):
-    """Records the most that it has held, and the shards for which it had no room."""
+@dataclass
+class DiskUse:
+    """The most that a disk has held, and the shards for which it had no room."""
 
+    capacity_bytes: float
+    is_origin: bool
+    most_bytes: int = 0
+    has_made_room: bool = False
+    refused: list[int] = field(default_factory=list)
+
+
+class Disk(VirtualShardCache):
     def __init__(self, schedule: Schedule, index: Index, member: str) -> None:
         block_bytes = sum(map(index.shard_bytes, index.blocks[-1].shards))
         capacity_bytes = schedule.disk_blocks.get(member, float("inf")) * block_bytes
         super().__init__(index, is_origin=member in (schedule.host, schedule.anchor), capacity_bytes=capacity_bytes)
-        self.most_bytes = 0
-        self.refused = list[int]()
+        self.use = DiskUse(capacity_bytes, self.is_origin)
 
     def _write(self, shard: int) -> None:
+        use = self.use
         try:
             super()._write(shard)
         except OSError:
-            self.refused.append(shard)
+            use.refused.append(shard)
             raise
-        self.most_bytes = max(self.most_bytes, sum(map(self.index.shard_bytes, self.held)))
-
-    @property
-    def has_made_room(self) -> bool:
-        return self.most_bytes + self.index.shard_bytes(0) > self.capacity_bytes
+        use.most_bytes = max(use.most_bytes, sum(map(self.index.shard_bytes, self.held)))
+        use.has_made_room |= bool(self.room.deleted)
 
 
-def problems(disks: Mapping[str, Disk]) -> Iterator[str]:
+def problems(disks: Mapping[str, DiskUse]) -> Iterator[str]:
     """No member ever exceeds its disk, or lacks the room for a shard. Other checks see to it that the run ends."""
     for member, disk in disks.items():
         if disk.most_bytes > disk.capacity_bytes:

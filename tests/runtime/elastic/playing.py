@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from runtime.elastic import materials, test_faulty_members
-from runtime.elastic.disks import Disk
+from runtime.elastic.disks import Disk, DiskUse
 from runtime.elastic.schedules import MOST_STRIDE, TIMING, Event, Schedule
 from shoal.core.world import World
 from shoal.runtime.elastic import controller
@@ -86,7 +86,7 @@ class Played:
     epochs: int = 0
     announced: dict[str, materials.Weights] = field(default_factory=dict)
     unheld: set[tuple[str, int]] = field(default_factory=set)
-    disks: dict[str, Disk] = field(default_factory=dict)
+    disks: dict[str, DiskUse] = field(default_factory=dict)
     second_ending: Launch | None = None
 
     @property
@@ -177,7 +177,8 @@ class _Members:
         self._shards: dict[str, Disk] = {}
         if schedule.has_shards:
             index = materials.index_of(schedule)
-            self._shards = played.disks = {member: Disk(schedule, index, member) for member in schedule.speeds}
+            self._shards = {member: Disk(schedule, index, member) for member in schedule.speeds}
+            played.disks = {member: disk.use for member, disk in self._shards.items()}
 
     def simulation(self, faults: Sequence[Fault]) -> Simulation:
         timing = {"numeric": False, "span_limit": 0, "wire": Wire(self._job.run.peer_deadline)}
