@@ -23,6 +23,7 @@ from shoal.job import Job
 from shoal.job.stored import load_stored
 from shoal.job.tables import Run
 from shoal.optim import adamw
+from shoal.runtime.loop.settings import Revision, stored
 from shoal.runtime.preparation.choices import length
 from task_jobs import QUESTIONS, save_model, write_records
 
@@ -159,8 +160,8 @@ def test_changed_choices_of_finetune_leave_a_resumed_job_equal(shoal: Shoal, mon
     assert ran.status == 0 and "run.steps is now 3; it was 2" in ran.out
     assert load_stored("runs/fish/1/job.toml") == before.with_values({"run.steps": 3})
     assert [path.name for path in Path().glob("fish*.toml")] == ["fish.toml"]
-    refused = shoal(*ALONE["finetune"], "--steps=4", "--resume", "--set=optimizer.lr=0.5")
-    assert refused.status == 2 and "optimizer.lr" in refused.err and len(refused.err.splitlines()) == 1
+    refused = shoal(*ALONE["finetune"], "--steps=4", "--resume", "--set=optimizer.weight_decay=0.5")
+    assert refused.status == 2 and "optimizer.weight_decay" in refused.err and len(refused.err.splitlines()) == 1
 
 
 def test_a_time_or_tokens_set_the_length_of_a_resumed_pretraining(
@@ -186,6 +187,39 @@ def test_a_time_or_tokens_set_the_length_of_a_resumed_pretraining(
         assert shoal(*PRETRAIN, "--time=1h", "--resume", "--dry-run").status == 0
 
 
+@pytest.mark.slow
+def test_a_hosted_pretraining_keeps_to_its_time_until_steps_are_typed(
+    offline_shoal: Shoal, host: Machine, started: list[Program]
+) -> None:
+    def until_training(*words: str) -> Revision:
+        started.append(hosting := host.start(*PRETRAIN, "--host", "--set=run.log_every=1", *words, "--json"))
+        until(hosting, "step")
+        hosting.send_signal(signal.SIGINT)
+        hosting.communicate()
+        return stored(Revision, next(Path("runs").glob("*-open/1/revision.json")))
+
+    first = until_training("--time=1min")
+    assert (first.timed.seconds, first.timed.planned) == (60, first.steps) and first.pace.seconds > 0
+    longer = until_training("--time=1h", "--resume")
+    assert longer.timed.seconds == 3600 and longer.steps > first.steps and longer.pace.seconds > first.pace.seconds
+    fixed = until_training("--steps=100000", "--resume")
+    assert (fixed.timed, fixed.steps) == (None, 100000)
+    assert until_training("--time=1h", "--resume").timed.seconds == 3600
+
+
+def test_a_run_takes_a_new_rate_and_clipping_and_says_when_a_later_end_raises_the_rate(shoal: Shoal) -> None:
+    session(shoal, *ALONE["train"], "--steps=4", "--set=schedule.warmup=0", "--set=optimizer.lr=0.02")
+    ran = shoal(*ALONE["train"], "--resume", "--steps=12", "--set=optimizer.lr=0.01", "--set=optimizer.clip=0.25")
+    assert ran.status == 0 and "optimizer.lr is now 0.01; it was 0.02" in ran.out
+    assert "optimizer.clip is now 0.25" in ran.out and "raises the learning rate from 0.002 to 0.0074" in ran.out
+
+
+def test_of_runs_with_several_rates_the_one_with_the_typed_rate_is_resumed(shoal: Shoal) -> None:
+    first, _ = (session(shoal, *ALONE["train"], "--steps=1", f"--set=optimizer.lr={lr}") for lr in (0.01, 0.02))
+    resumed = session(shoal, *ALONE["train"], "--steps=2", "--set=optimizer.lr=0.01", "--resume")
+    assert resumed["folder"] == first["folder"]
+
+
 def test_a_job_file_keeps_its_typed_workers_and_takes_its_edits(shoal: Shoal) -> None:
     session(shoal, "simulate", "job.toml", "--workers=3", "--steps=2", "--set=run.log_every=1")
     Path("job.toml").write_text(Path("job.toml").read_text().replace("steps = 6", "steps = 4"))
@@ -209,18 +243,42 @@ def test_hosting_other_data_or_private_data_takes_over_no_run(offline_shoal: Sho
     assert other["first_step"] == 0
 
 
-def test_a_friend_joins_a_run_that_began_alone_and_its_settings_then_hold(
+def test_a_friend_joins_a_run_that_began_alone_and_only_its_end_rate_and_clipping_then_change(
     offline_shoal: Shoal, host: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
     alone = session(offline_shoal, *ALONE["train"], "--steps=30", "--set=optimizer.lr=0.02", *ALL_REDUCE)
     started.append(hosting := host.start(*hosted("train"), "--resume", "--steps=1000000", "--json"))
     invitation = until(hosting, "invitation")["invitation"]
-    started.append(friend := machines("friend").start("join", invitation, "--json"))
+    guest = machines("friend")
+    started.append(friend := guest.start("join", invitation, "--json"))
     members(friend, 2)
     step = until(friend, "step")
     assert step["step"] > 30 and step["loss"] < 1.1 * alone["train_loss"]
+
+    refused = offline_shoal(*hosted("train"), "--resume", "--set=run.keep=9")
+    assert refused.status == 2 and "run.keep" in refused.err and "in progress here" in refused.err
+    handed = offline_shoal("host", "runs/tiny-open/1", "--resume", "--set=optimizer.lr=0.01", "--steps=900000")
+    assert handed.status == 0 and "all members take the new settings" in handed.out
+    assert "after 900,000 steps" in revision_note(friend, "optimizer.lr is now 0.01")
 
     hosting.send_signal(signal.SIGINT)
     hosting.communicate()
     refused = offline_shoal(*hosted("train"), "--resume", "--set=run.keep=9")
     assert refused.status == 2 and "run.keep" in refused.err and "in progress elsewhere" in refused.err
+    started.append(back := host.start("host", "runs/tiny-open/1", "--resume", "--set=optimizer.clip=0.5", "--steps=40"))
+    revision_note(friend, "optimizer.clip is now 0.5")
+    back.communicate()
+    friend.communicate()
+    assert (back.returncode, friend.returncode) == (0, 0)
+    for home in (host.home, guest.home):
+        run = home / "runs/tiny-open/1"
+        job = load_stored(run / "job.toml")
+        assert (job.optimizer.lr, job.optimizer.clip) == (0.01, 0.5)
+        assert 40 < job.run.steps == checkpoint.committed(run / "checkpoints")[-1]
+
+
+def revision_note(member: Program, text: str) -> str:
+    """Wait for the member's note with `text`."""
+    while text not in (note := until(member, "note")["text"]):
+        pass
+    return note

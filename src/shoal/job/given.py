@@ -23,6 +23,7 @@ from shoal.utils.toml import KeyPath
 from shoal.utils.units import FILE
 
 RECIPE = "recipe"
+TIME = "time_s"
 _CHOOSERS = {"mixing": ("name", "policy"), "compress": ("name", "policy")}
 """Table → the keys on which all its other keys depend."""
 _STRATEGIES = {"optimizer": Optim, "plan": Planning, "memory": Keep}
@@ -118,6 +119,8 @@ def updated(stored: Source, before: Given, now: Given, source: Source) -> Update
     outdated = [*edits, *typed, *source.flags, *replaced, _SERVE]
     kept = {key: value for key, value in before.typed.items() if not _is_within(toml.key_path(key), outdated)}
     options = {**before.options, **now.options}
+    if TIME in before.options and TIME not in now.options and _EPOCHS in typed:
+        options[TIME] = 0.0  # so that the same time is a change when it is typed again
     given = replace(before, file=now.file or before.file, typed={**kept, **now.typed}, options=options)
     return Update(source=_with_origins(raw, stored, source), given=given, changed=[*edits, *typed])
 

@@ -229,7 +229,7 @@ def test_a_returning_machine_adopts_the_members_settings(
     with member(longer, []) as (door, address):
         _live(host, monkeypatch)
         NetworkFolder(hosted.folder.root).know([Contact(peer=door.me, address=address)])
-        with pytest.warns(Notice, match=r"joining it, with its settings \(77,777 steps\)"):
+        with pytest.warns(Notice, match="in progress elsewhere: joining it"):
             back = begin(host / "job.toml", label=None, runs=host / "runs", resume=True)
     assert back.joined and back.resume and (back.folder, back.workers) == (hosted.folder, hosted.workers)
     stored = read(back.folder)

@@ -22,6 +22,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.export.export import FILE, export, newest
+from shoal.runtime.loop.settings import Order
 from shoal.runtime.loop.shard_cache import ShardCache
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Fault
@@ -72,11 +73,13 @@ class Members:
         hosted: bool = True,
         keep_s: float = 0.0,
         ends: Mapping[Peer, float] | None = None,
+        orders: Mapping[float, Order] = {},
     ) -> Session:
         """Start or resume the run. Without `hosted` the members do not know that their folders are separate.
 
         Args:
             leaves, ends: when a member's user presses Ctrl-C, and types `shoal end`.
+            orders: time → what the host's user then orders.
         """
         session = Session()
 
@@ -91,6 +94,9 @@ class Members:
                 session.reports.append((me, report))
                 session.told_at.append(world.now())
                 self.on_report(me, report)
+
+            def latest_order() -> Order | None:
+                return orders.get(max((at for at in orders if at <= world.now()), default=-1))
 
             try:
                 session.outcomes[me] = await work(
@@ -107,6 +113,7 @@ class Members:
                     is_host=me == self.cluster.peers[0],
                     keep_s=keep_s,
                     ends_run=lambda: world.now() >= (ends or {}).get(me, 1e9),
+                    take_order=latest_order if me == self.cluster.peers[0] else lambda: None,
                     drops_steps=self.drops_steps,
                     mailbox=cast(Any, NoPrompts()) if serving and is_pooled(self.job) else None,
                     **options,

@@ -113,15 +113,15 @@ def test_a_run_resumes_with_fewer_and_then_more_workers(job_file: Path, tmp_path
         )  # it learns, without a jump back
 
 
-def test_resuming_with_another_batch_or_rate_is_refused(job_file: Path, tmp_path: Path) -> None:
+def test_resuming_with_another_weight_decay_is_refused(job_file: Path, tmp_path: Path) -> None:
     base = (*BASE, TIED, *SETS)
     copied(job_file, tmp_path, (*base, 'mixing={name="gossip", topology="ring"}', "run.steps=1"), 3, resume=False)
-    other = ('mixing={name="all-reduce"}', "run.steps=2", "optimizer.lr=0.5")
-    with pytest.raises(UserError, match=r"optimizer\.lr"):
+    other = ('mixing={name="all-reduce"}', "run.steps=2", "optimizer.weight_decay=0.5")
+    with pytest.raises(UserError, match=r"optimizer\.weight_decay"):
         copied(job_file, tmp_path, (*base, *other), 3, resume=True)
 
 
-def test_rate_and_betas_may_change_from_all_reduce_to_gossip_alone(job_file: Path, tmp_path: Path) -> None:
+def test_betas_may_change_from_all_reduce_to_gossip_alone(job_file: Path, tmp_path: Path) -> None:
     """The new rate counts: with next to none the parameters stay where they were."""
     base = (*BASE, TIED, *SETS)
     copied(job_file, tmp_path, (*base, 'mixing={name="all-reduce"}', "run.steps=2"), 3, resume=False)
@@ -138,8 +138,8 @@ def test_rate_and_betas_may_change_from_all_reduce_to_gossip_alone(job_file: Pat
     after = joined(tmp_path, 3)
     for name in (name for name in merged_state if name.startswith("model/")):
         torch.testing.assert_close(after[name], merged_state[name], rtol=0, atol=1e-15)
-    with pytest.raises(UserError, match=r"optimizer\.lr"):
-        copied(job_file, tmp_path, (*base, *gossip, "run.steps=4", tuned[1]), 3, resume=True)
+    with pytest.raises(UserError, match=r"optimizer\.betas"):
+        copied(job_file, tmp_path, (*base, *gossip, "run.steps=4", tuned[0]), 3, resume=True)
 
 
 def test_resuming_with_another_mixing_resets_its_state(job_file: Path, tmp_path: Path) -> None:

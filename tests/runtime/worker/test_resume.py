@@ -161,7 +161,7 @@ def test_machines_without_a_common_checkpoint_are_named() -> None:
 @pytest.mark.parametrize(
     ("change", "named"),
     [
-        ("optimizer.lr=0.5", "optimizer.lr"),
+        ("optimizer.weight_decay=0.5", "optimizer.weight_decay"),
         ("model.args.width=64", "model.args"),
         ("batch.size=12", "batch.size"),
         ("run.seed=3", "run.seed"),

@@ -51,6 +51,10 @@ def host(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
     assert isinstance(placement, Elastic)
     with phase(emit, PLANNING):
         request = request_of(spec)
+    if (active := hosting.hand_over(request)) is not None:
+        text = f"{active} is training on this machine: all members take the new settings after their present step"
+        emit(Note(text, {"kind": "ordered", "folder": str(active)}))
+        return 0
     loan_relays = Loans().relays_in_use()
     if spec.resume and (request.folder is None or request.moves):  # it has no stored way in after all
         placement = with_consent(placement, emit, asks=loan_relays is None)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -11,11 +11,12 @@ from typing import Any
 from shoal.analysis.predict.pretraining import Predicted, step_time_here
 from shoal.cluster.cards import named_cards, uplink_of
 from shoal.errors import Notice, UserError
-from shoal.job.given import Given, as_overrides
+from shoal.job.given import TIME, Given, as_overrides
 from shoal.launcher.events import Emit, Note, phase
 from shoal.launcher.internal.finetuning import with_stored_job, with_written_job
 from shoal.launcher.internal.requests import machine_options, repeated
-from shoal.launcher.spec import UPLINK, Elastic, LaunchSpec, PretrainSource
+from shoal.launcher.spec import UPLINK, Elastic, JobSource, LaunchSpec, PretrainSource
+from shoal.runtime.members.orders import present_revision
 from shoal.runtime.preparation.choices.draft import Draft
 from shoal.runtime.preparation.pretraining import continuation
 from shoal.runtime.preparation.pretraining.choice import choose, typed_draft
@@ -23,7 +24,7 @@ from shoal.runtime.preparation.pretraining.dial import Dial, StepTime, dial_of, 
 from shoal.runtime.preparation.stored_runs import Request
 from shoal.utils.text import count, plural, roughly
 
-TIMING_OPTIONS = ("time_s", "cards", "uplink")
+TIMING_OPTIONS = (TIME, "cards", "uplink")
 """Those of `Given.options` from which the length of a timed run follows."""
 
 
@@ -66,7 +67,7 @@ def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
     dial = dial_of(size=source.size, time=source.time, tokens=source.tokens)
     if len(lengths := _typed_lengths(spec, source)) > 1:
         raise UserError(f"{lengths[0]} sets the length already", key=lengths[1], hint="leave one of them out")
-    timing = {"time_s": dial.time_s, "cards": list(source.cards), "uplink": source.uplink != UPLINK and source.uplink}
+    timing = {TIME: dial.time_s, "cards": list(source.cards), "uplink": source.uplink != UPLINK and source.uplink}
     options = machine_options(spec) | {name: value for name, value in timing.items() if value}
     machines = _Machines.of(spec, options)
     values = {
@@ -80,13 +81,18 @@ def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
     if isinstance(spec.placement, Elastic):  # a club is too large for everybody to invite and expel
         spec = replace(spec, placement=replace(spec.placement, reserved=True))
     with phase(emit, "reading the corpus"):
-        request = _resumed_run(spec, typed_draft(source.data, overrides), dial, options)
+        typed = typed_draft(source.data, overrides)
+        request = _resumed_run(spec, typed, dial, options)
+    lengths = lengths or [key for key in ("run.steps", "run.epochs") if typed.has(key)]
+    kept_s = dial.time_s if is_hosted and not lengths else None
     if request is not None:
-        return _continued(spec, source, request, dial, emit)
+        return _continued(spec, source, replace(request, time_s=kept_s), dial, lengths, emit)
     with phase(emit, "reading the corpus"):
         choice = choose(source.data, overrides, dial, machines.step_time, runs=spec.runs, hosted=is_hosted)
     spec = with_written_job(spec, choice.settings, options, emit, command="pretrain", dry_run=source.dry_run)
     emit(machines.expectation(choice.seconds))
+    if isinstance(spec.source, JobSource) and spec.source.request is not None:
+        return replace(spec, source=replace(spec.source, request=replace(spec.source.request, time_s=kept_s)))
     return spec
 
 
@@ -115,9 +121,11 @@ def _resumed_run(spec: LaunchSpec, typed: Draft, dial: Dial, options: Mapping[st
     return request
 
 
-def _continued(spec: LaunchSpec, source: PretrainSource, request: Request, dial: Dial, emit: Emit) -> LaunchSpec:
-    """The launch of `request` with the length that is typed. A repeated ``--time`` keeps the run's steps, whatever
-    the machine's speed is today.
+def _continued(
+    spec: LaunchSpec, source: PretrainSource, request: Request, dial: Dial, lengths: Sequence[str], emit: Emit
+) -> LaunchSpec:
+    """The launch of `request` with the time or the other `lengths` that are typed. A repeated ``--time`` keeps the
+    run's steps, whatever the machine's speed is today.
 
     Raises:
         UserError: that length cannot be used.
@@ -128,19 +136,24 @@ def _continued(spec: LaunchSpec, source: PretrainSource, request: Request, dial:
     options = request.given.options
     has_new_timing = any(options.get(name) != before.options.get(name) for name in TIMING_OPTIONS)
     time_s = dial.time_s if has_new_timing else None
-    lengths = _typed_lengths(spec, source)
-    if time_s is not None and "time_s" not in before.options and (lengths or not before.file):
+    if time_s is not None and TIME not in before.options and (lengths or not before.file):
         text = "--time is taken for the one that has chosen the run's model, which did not record it"
         warnings.warn(f"{text}; to change the length, type another time alone", Notice, stacklevel=2)
         time_s = None
-    if time_s is not None and time_s != before.options.get("time_s") and lengths:
+    if time_s is not None and time_s != before.options.get(TIME) and lengths:
         problem = f"the run keeps its model, and {lengths[0]} sets its length"
         raise UserError(problem, key="--time", value=source.time, hint="leave one of them out")
     if dial.tokens is not None:
         steps = max(1, dial.tokens // recipe.tokens_per_step)
         request = continuation.with_length(request, steps, "--tokens", source.tokens)
+        if dial.time_s is None and TIME in options:
+            request = replace(request, given=replace(request.given, options={**options, TIME: 0.0}))
     expectation = None
-    if time_s is not None or source.cards:
+    pace = present_revision(request.folder, request.job).pace
+    if time_s is not None and not lengths and not source.cards and pace.step_s and request.time_s is not None:
+        steps = pace.step + round((time_s - pace.seconds) / pace.step_s)  # at the speed of its members so far
+        request = continuation.with_length(request, max(1, steps), "--time", source.time)
+    elif time_s is not None or (source.cards and not pace.step_s):
         machines = _Machines.of(spec, options)
         with phase(emit, "timing a step"):
             step_s = machines.step_time(Draft(request.given.source), recipe)

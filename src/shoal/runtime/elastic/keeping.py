@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 from shoal.core.world import Members, Payload, Peer, Tag, Work, World
 from shoal.errors import PeerLost
@@ -54,12 +55,12 @@ class ResultKeeper:
         if not world.open or outcome.stopped or outcome.checkpoint is None or self._run_options.should_stop():
             return outcome
         if not self._is_owed_to_host and await self._has_admitted_latecomer():
-            await self._hand_over()
+            outcome = await self._hand_over() or outcome
         while self._is_owed_to_host and world.me in world.peers and not self._has_given_up():
             await world.run(self._run_options.on_rest, Work("unload", slow=True))
             self._announce()
             if await self._await_meeting():
-                await self._hand_over()
+                outcome = await self._hand_over() or outcome
         if self._is_owed_to_host and world.now() >= self._deadline:
             self._note(f"{self._history.attendance.hosts[0]} has not returned")
         return replace(outcome, missing=self._history.attendance.missing(outcome.step))
@@ -131,8 +132,12 @@ class ResultKeeper:
             self._relieved.add(peer)
             await self._world.send(peer, Tag(RELIEF), Payload((), 0))
 
-    async def _hand_over(self) -> None:
-        """Resume from the last checkpoint and finish the run again, which gives the present members the result."""
+    async def _hand_over(self) -> Outcome | None:
+        """Resume from the last checkpoint and finish the run again, which gives the present members the result.
+
+        Returns:
+            The new outcome if they have a later end, to which this member has then trained on with them.
+        """
         lacking = self._lacking
         history = History(self._world, self._job, self._history.revision)
         history.attendance.merge(self._history.attendance)
@@ -145,17 +150,23 @@ class ResultKeeper:
             is_kept=True,
             serve=False,
             mailbox=None,
-            tell=self._show_waits,
+            tell=partial(self._show_waits, history),
             show_activity=lambda activity: None,
         )
-        await self._take_part(run_options, history)
+        outcome = await self._take_part(run_options, history)
+        if history.was_extended:
+            self._history = history
+            self._deadline = self._world.now() + run_options.keep_s
+            return outcome
         self._history.record_hand_over(history)
         if received := lacking & {*history.attendance.complete}:
             self._note(f"the final model has reached {names(sorted(received))}")
+        return None
 
-    def _show_waits(self, report: Report) -> None:
-        """Show only waits and failed saves. The user has seen the other reports when the run first finished."""
-        if report.kind in ("waiting", "unsaved") or report.fields.get("text") == FINISHED_APART:
+    def _show_waits(self, history: History, report: Report) -> None:
+        """Show only waits and failed saves, unless the run trains on. The user has seen the other reports when it first
+        finished."""
+        if history.was_extended or report.kind in ("waiting", "unsaved") or report.fields.get("text") == FINISHED_APART:
             self._run_options.tell(report)
 
     def _announce(self) -> None:

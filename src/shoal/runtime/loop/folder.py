@@ -4,6 +4,7 @@ runs/NAME/1/
   .gitignore                            keeps the run's secret, data and weights out of Git
   job.toml  cluster.toml  plan.json     what was run
   given.toml                            what its user has written and typed (`shoal.job.given`)
+  revision.json  order.json             elastic runs: the settings that may change (`shoal.runtime.loop.settings`)
   inputs/                               its data, tokenizer and classes (`shoal.core.inputs`)
   metrics.jsonl                         progress, as the leader saw it: one object per logged step
   events/PEER.jsonl                     the event log of each peer (steps, arrival order, peers lost): enough to replay
@@ -40,6 +41,8 @@ class RunFolder:
     root: Path
     job = _inside("job.toml")
     given = _inside("given.toml")
+    revision = _inside("revision.json")
+    order = _inside("order.json")
     cluster = _inside("cluster.toml")
     plan = _inside("plan.json")
     inputs = _inside("inputs")

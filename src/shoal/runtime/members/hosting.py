@@ -8,9 +8,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from shoal.core.state.checkpoint import committed
 from shoal.errors import Notice, UserError
 from shoal.job.paths import absolute
-from shoal.runtime.members import known_runs
+from shoal.runtime.loop.settings import Order
+from shoal.runtime.members import known_runs, orders
 from shoal.runtime.members.joining import (
     fetch_base_model,
     label_of,
@@ -22,12 +24,12 @@ from shoal.runtime.members.needs import needs_text
 from shoal.runtime.members.packing import pack
 from shoal.runtime.members.reachability import Reach, Relays
 from shoal.runtime.members.visit import register, relays_of
-from shoal.runtime.preparation import resumed_inputs, resuming
+from shoal.runtime.preparation import resuming
 from shoal.runtime.preparation.prepare import Prepared, cannot_write, prepare, read
 from shoal.runtime.preparation.private_data import workers_of
 from shoal.runtime.preparation.resources import Resources
 from shoal.runtime.preparation.stored_runs import Request
-from shoal.runtime.roster.active_runs import refuse_twice
+from shoal.runtime.roster.active_runs import active_run, refuse_twice
 from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
 from shoal.utils.system import quoted
@@ -56,7 +58,8 @@ def begin(
         job_file: as for `prepare`.
         label: this machine's display name; see `names_here`.
         resume: continue the run that `resuming` finds, if there is one. Its invitations stay
-            valid. If other members are training, this machine joins them and adopts their settings.
+            valid. If other members are training, this machine joins them. Changes to the end, the rate and
+            the clipping then reach them as an order.
         relay: the line printed by `shoal relay` on another machine, which receives the run's secret and serves it.
         loan_relays: those of the host's loans. A run that invites lent machines uses them if it has no other way in.
         reserved: in a new run, only this machine and those that it names may invite and expel.
@@ -74,6 +77,8 @@ def begin(
         stored = None
     charter = RunCredentials.new() if stored is None else stored.charter
     refuse_twice(charter.run)
+    is_resumed = stored is not None and wanted.stored is not None
+    order = orders.order_of(wanted) if is_resumed else None
     workers = workers_of(job, workers)
     names = names_here(charter, label, workers, before)
     reach = reach.settled(stored.reach if stored else None, probe=True)
@@ -93,6 +98,7 @@ def begin(
     if before is not None and stored is not None:
         stored.know(contacts)
         if rejoined := _join_members(wanted, label=label, workers=workers, reach=reach, resources=resources):
+            _place(order, wanted)
             return rejoined
         reach.await_port()
         fetch_base_model(job)
@@ -108,6 +114,9 @@ def begin(
         network = NetworkFolder(prepared.folder.root).make(charter)
         if reserved and stored is None:
             network.rights.appoint(())
+        if not is_resumed:
+            orders.start(prepared.folder, prepared.job, wanted.time_s)
+        _place(order, wanted)
         pack(prepared, network.root)
         network.note_needs(needs_text(prepared.job, prepared.plan))
         network.know(contacts)
@@ -117,6 +126,43 @@ def begin(
         raise cannot_write(error, prepared.folder.root) from error
     known_runs.remember(prepared.folder)
     return prepared
+
+
+def hand_over(wanted: Request) -> Path | None:
+    """Give what is `wanted` to this machine's workers, if they are in that run and it changes the settings.
+
+    Returns:
+        Their run folder; None if there is nothing to hand over, or nobody to take it.
+
+    Raises:
+        UserError: the run cannot change in that way while it is in progress.
+    """
+    folder = wanted.folder
+    if folder is None or wanted.stored is None or wanted.moves or not NetworkFolder(folder.root).root.is_dir():
+        return None
+    active = active_run(NetworkFolder(folder.root).charter.run)
+    if active is None or active.folder != folder.root.resolve():
+        return None
+    orders.refuse_other_changes(wanted, wanted.stored, "here")
+    if (order := orders.order_of(wanted)) is None:
+        return None
+    if max(committed(folder.checkpoints), default=0) >= wanted.stored.run.steps:
+        hint = f"type `shoal end {quoted(str(folder.root))}`, and then repeat this command"
+        raise UserError("the run has finished, and is being served", file=str(folder.root), hint=hint)
+    _place(order, wanted)
+    return folder.root
+
+
+def _place(order: Order | None, wanted: Request) -> None:
+    """Leave `order` in the resumed run, with a record of what its user has given."""
+    if order is None:
+        return
+    assert wanted.folder is not None and wanted.stored is not None
+    try:
+        orders.place(order, wanted.folder, wanted.stored)
+        wanted.given.write(wanted.folder.given)
+    except OSError as error:
+        raise cannot_write(error, wanted.folder.root) from error
 
 
 def _join_members(
@@ -142,14 +188,6 @@ def _join_members(
     )
     if rejoined is None:
         return None
-    if not job.data.private and resumed_inputs.names_other_data(wanted):
-        problem = "the run is in progress elsewhere, with other data"
-        raise job.error("data.files", problem, hint="leave it out, or start a new run without --resume")
-    theirs = wanted.changes(rejoined.job)
-    for key, change in wanted.changes(job).items():
-        if theirs.get(key) != change:
-            hint = f"leave it as it was; or type `shoal end {quoted(str(wanted.folder.root))}`, and then change it"
-            raise job.error(key, "the run is in progress elsewhere, with another value", hint=hint)
-    text = f"the run is in progress elsewhere: joining it, with its settings ({rejoined.job.run.steps:,} steps)"
-    warnings.warn(text, Notice, stacklevel=3)
+    orders.refuse_other_changes(wanted, rejoined.job, "elsewhere")
+    warnings.warn("the run is in progress elsewhere: joining it", Notice, stacklevel=3)
     return rejoined

@@ -73,6 +73,8 @@ class WorkerStatus:
         if event.kind in ("standby", "synchronisation"):
             self._idle = "standby" if event.kind == "standby" else ""
         self._started = self._started or event.kind == "start"
+        if event.kind == "revised":
+            self._steps = event.fields["steps"]
         if event.kind == "contributions":
             self._contributions = event.fields
         if event.kind == "step":

@@ -29,7 +29,9 @@ from shoal.job.paths import without_local_keys
 from shoal.job.stored import load_stored
 from shoal.planners import planning
 from shoal.planners.sync import traits_of
+from shoal.runtime.loop import settings
 from shoal.runtime.loop.resume_checks import refuse_to_resume
+from shoal.runtime.loop.settings import Revision
 from shoal.runtime.preparation import private_data, relocation, resumed_inputs, resuming, world_change
 from shoal.runtime.preparation.checked_plans import fit_checked, located
 from shoal.runtime.preparation.defaults import implied_mixing, open_defaults, whole_or_pooled
@@ -340,6 +342,8 @@ def _resumed(prepared: Prepared, requested: Request) -> Prepared:
     stored = requested.stored
     changes = requested.changes(job).items()
     notes = [f"{key} is now {_shown(now)}; it was {_shown(before)}" for key, (before, now) in changes]
+    if stored is not None and (requested.moves or not prepared.open):  # an elastic run's members say it themselves
+        notes += filter(None, [_rise_of_rate(job, stored, requested)])
     plan = prepared.plan
     if requested.moves and requested.folder is not None:
         notes.insert(0, f"this run goes on from {requested.folder.root}, which stays as it is")
@@ -350,6 +354,12 @@ def _resumed(prepared: Prepared, requested: Request) -> Prepared:
             with suppress(UserError, ValueError):  # members that merge need the same plan
                 plan = _with_memory_of(plan, read(prepared.folder).plan)
     return replace(prepared, plan=plan, resume=True, before=stored, notes=tuple(notes))
+
+
+def _rise_of_rate(job: Job, before: Job, requested: Request) -> str:
+    assert requested.folder is not None
+    revision = settings.stored(Revision, requested.folder.revision) or Revision.of(before)
+    return Revision.of(job).rise_since(revision, max(committed(requested.folder.checkpoints), default=0), job)
 
 
 def _shown(value: object) -> str:
@@ -485,7 +495,9 @@ def _without_memory(cluster: Cluster) -> Cluster:
 
 def _planned_by(job: Job) -> dict[str, Any]:
     """The settings that the plan of an elastic run depends on."""
-    return without_local_keys(job.model_dump(mode="json", exclude={"run", "schedule", "folder", "cluster", "defaults"}))
+    tables = job.model_dump(mode="json", exclude={"run", "schedule", "folder", "cluster", "defaults"})
+    del tables["optimizer"]["lr"], tables["optimizer"]["clip"]
+    return without_local_keys(tables)
 
 
 def cannot_write(error: OSError, folder: Path) -> UserError:

@@ -63,7 +63,17 @@ def _has_same_inputs(candidate: Request) -> bool:
 def _best(candidates: Sequence[Request], *, as_written: bool) -> Request | None:
     same_data = [each for each in candidates if each.stored and not other_key(each, DATA_KEYS, as_written)]
     same_data = same_data or [each for each in candidates if has_same_corpus(each)]
-    return next((each for each in same_data if has_same_settings(each)), next(iter(same_data), None))
+    return next(iter(_most_alike(same_data)), None)
+
+
+def _most_alike(candidates: Sequence[Request]) -> Sequence[Request]:
+    """Those whose settings the job keeps; otherwise those of which it changes only the rate or the clipping; or all."""
+    possible = [each for each in candidates if has_same_settings(each)]
+
+    def is_unchanged(each: Request) -> bool:
+        return {"optimizer.lr", "optimizer.clip"}.isdisjoint(each.changes(each.job))
+
+    return [*filter(is_unchanged, possible)] or possible or candidates
 
 
 def _only_private(candidates: Sequence[Request]) -> Request | None:
@@ -78,8 +88,7 @@ def _only_private(candidates: Sequence[Request]) -> Request | None:
             same_contents.append(each)
         elif has_paths:
             same_paths.append(each)
-    matches = same_contents or same_paths
-    matches = [each for each in matches if has_same_settings(each)] or matches
+    matches = _most_alike(same_contents or same_paths)
     matches = [each for each in matches if not each.omits_settings] or matches
     if len(matches) > 1:
         problem = f"this private data is in {plural(len(matches), 'run')}, whose members may differ: {_listed(matches)}"

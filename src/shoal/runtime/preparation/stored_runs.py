@@ -40,6 +40,7 @@ class Request:
         omits_settings: the run was started with settings of its training that the user has not repeated.
         named: the user has named the run.
         moves: the run was trained alone and is now hosted, or the reverse. It goes on in a new folder.
+        time_s: the training time that a hosted run is to keep to from now on.
     """
 
     job: Job
@@ -50,6 +51,7 @@ class Request:
     omits_settings: bool = False
     named: bool = False
     moves: bool = False
+    time_s: float | None = None
 
     @property
     def has_checkpoint(self) -> bool:

@@ -143,5 +143,5 @@ async def report_stopping(
         if spans != len(trace.spans) + trace.dropped:
             spans = len(trace.spans) + trace.dropped
             active_at = time.monotonic()
-        text = f"still stopping ({stopwatch(time.monotonic() - began)}); a second Ctrl-C quits without a checkpoint"
+        text = f"still stopping ({stopwatch(time.monotonic() - began)}); a second Ctrl-C quits without saving again"
         on_report(Report(kind="waiting", fields={"steps": job.run.steps, "text": text}))

@@ -27,6 +27,7 @@ from shoal.errors import Notice, UserError
 from shoal.job import AUTO
 from shoal.planners.overhead import compresses_gradients
 from shoal.runtime.elastic.layout import is_pooled
+from shoal.runtime.loop.settings import Order, stored
 from shoal.runtime.members import cache_space
 from shoal.runtime.members.shard_files import ShardFiles, has_shards
 from shoal.runtime.preparation import consent
@@ -169,6 +170,7 @@ def run_session(
             is_host=member is not None and member.is_host,
             keep_s=0.0 if member is None else member.keep_s,
             ends_run=lambda: member is not None and member.ends_run(),
+            take_order=lambda: member and stored(Order, prepared.folder.order),
             is_expelled=lambda peer: member is not None and member.is_expelled(peer),
             on_work=lambda work: None if member is None else member.doing.note_work(work),
             on_rest=partial(_rest, mailbox),

@@ -22,7 +22,7 @@ from shoal.runtime.preparation.job_writing import Setting
 from shoal.runtime.preparation.pretraining import dial as dials
 from shoal.runtime.preparation.pretraining import scaling
 from shoal.runtime.preparation.pretraining.dial import Dial, StepTime
-from shoal.runtime.preparation.pretraining.scaling import Recipe, Shape
+from shoal.runtime.preparation.pretraining.scaling import MOST_PASSES, Recipe, Shape
 from shoal.runtime.preparation.pretraining.settings import (
     recipe_for,
     set_model,
@@ -32,8 +32,6 @@ from shoal.runtime.preparation.pretraining.tokenizers import trained_tokenizer
 from shoal.utils import progress
 from shoal.utils.text import count
 
-MOST_PASSES = 4
-"""Up to here, repeated text is almost as good as new text (Muennighoff et al., 2023)."""
 BYTES_PER_TOKEN = 3.0
 """Assumed until there is a tokenizer."""
 SIZE_TOLERANCE = 1.15

@@ -47,7 +47,7 @@ def with_length(request: Request, steps: int, option: str, value: str | None) ->
         UserError: they are done already, or too many.
     """
     if steps == request.job.run.steps:
-        return request
+        return replace(request, changed=[*request.changed, "run.steps"])
     if steps <= (done := steps_done(request)):
         problem = f"that makes {steps:,} steps, and the run has done {done:,}"
         raise UserError(problem, key=option, value=value, hint="it is the total, so raise it")

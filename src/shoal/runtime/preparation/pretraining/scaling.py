@@ -50,6 +50,8 @@ ALIGNMENT = 32
 """Of all widths. llama.cpp quantises rows in blocks of this size."""
 TOKENS_PER_PARAMETER = 12
 """For each parameter of the blocks and the head."""
+MOST_PASSES = 4
+"""Up to here, repeated text is almost as good as new text (Muennighoff et al., 2023)."""
 LONG_RUN_EXPONENT = 0.383
 SHORT_RUN_EXPONENT = 0.8
 """The batch grows with the tokens to these powers, above and below the reference. A short run needs enough steps."""
