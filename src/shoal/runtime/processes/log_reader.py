@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import math
 import os
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
@@ -13,7 +14,7 @@ from typing import Any
 
 from shoal.core.world import Peer
 from shoal.runtime.preparation.prepare import Prepared, read
-from shoal.runtime.processes.logs import dropped_in, event_in, last_session, objects, read_events, span_in
+from shoal.runtime.processes.logs import SESSION, dropped_in, event_in, last_session, objects, read_events, span_in
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event, Span
 
@@ -22,6 +23,9 @@ REPLAYED = frozenset({"take", "decision", "digest", "roles"})
 
 OF_A_STEP = frozenset({"step", "data"})
 """Events that are logged in every step."""
+
+LASTING = frozenset({"returned", "revised"})
+"""Events that are kept from earlier sessions too."""
 
 LINE_BYTES = 160
 """Approximate size of a span in its file."""
@@ -35,9 +39,11 @@ class Tail:
 
     Args:
         most_bytes: the first read takes only this much from the end of the file.
+        select: takes the lines that have been read, and returns those worth parsing.
     """
 
-    def __init__(self, path: Path, *, most_bytes: int | None = None) -> None:
+    def __init__(self, path: Path, *, most_bytes: int | None = None, select: Callable[[bytes], bytes] = bytes) -> None:
+        self._select = select
         self._path = path
         self._most = most_bytes
         self._file = 0
@@ -45,8 +51,12 @@ class Tail:
         self.whole = True
         """False if the beginning of the file was skipped."""
 
-    def read(self) -> tuple[list[dict[str, Any]], bool]:
-        """The objects on new lines, and whether the file has been replaced, which invalidates earlier results."""
+    def read(self, nbytes: int = -1) -> tuple[list[dict[str, Any]], bool]:
+        """The objects on new lines, and whether the file has been replaced, which invalidates earlier results.
+
+        Args:
+            nbytes: stop at the end of the line that exceeds this size.
+        """
         with suppress(FileNotFoundError), self._path.open("rb") as file:
             size = file.seek(0, os.SEEK_END)
             number = os.fstat(file.fileno()).st_ino
@@ -58,7 +68,7 @@ class Tail:
             elif size == self._place:
                 return [], False
             file.seek(self._place)
-            lines = file.read()
+            lines = file.read(nbytes) + file.readline()
             self._place += len(lines)
             if replaced and not self.whole:
                 lines = lines.partition(b"\n")[2]
@@ -66,8 +76,19 @@ class Tail:
                 torn = len(lines) - lines.rfind(b"\n") - 1
                 self._place -= torn
                 lines = lines[: len(lines) - torn]
-            return [*objects(lines)], replaced
+            return [*objects(self._select(lines))], replaced
         return [], False
+
+
+def _lines_of(*kinds: str) -> re.Pattern[bytes]:
+    return re.compile(rb'\{"at":[^,\n]*,"kind":"(?:%s)".*\n' % "|".join(kinds).encode())
+
+
+def _needed_events(lines: bytes) -> bytes:
+    """Without what only a replay needs, and without most of the earlier sessions. Both are too much to parse."""
+    newest = lines.rfind(b"\n", 0, max(0, lines.rfind(b'"kind":"session"'))) + 1
+    earlier = _lines_of(SESSION, *LASTING).findall(lines, 0, newest)
+    return b"".join(earlier) + _lines_of(*REPLAYED).sub(b"\n", lines[newest:])
 
 
 class Logs:
@@ -84,7 +105,7 @@ class Logs:
         self.folder = folder
         self.peers = self._own_workers() if peers is None else tuple(peers)
         self._most = None if most_spans is None else 1 + most_spans // len(self.peers)
-        self._event_files = {peer: Tail(folder.events(peer)) for peer in self.peers}
+        self._event_files = {peer: Tail(folder.events(peer), select=_needed_events) for peer in self.peers}
         most_bytes = None if self._most is None else LINE_BYTES * self._most
         self._span_files = {peer: Tail(folder.spans(peer), most_bytes=most_bytes) for peer in self.peers}
         self._all: dict[Peer, list[Event]] = {peer: [] for peer in self.peers}
@@ -121,6 +142,12 @@ class Logs:
         name = self.prepared.job.name
         named = {name: "processes"} | {f"{name}-{world}": world for world in ("lab", "virtual", "open")}
         return str(self.summary().get("world") or named.get(self.folder.root.resolve().parent.name, UNKNOWN))
+
+    def lasting(self, kind: str) -> list[Event]:
+        """The events of a `LASTING` kind in all sessions: one for each of their numbers, in that order."""
+        events = (event for own in self._all.values() for event in own if event.kind == kind)
+        numbered = {number: event for event in events if isinstance(number := event.fields.get("number"), int)}
+        return [numbered[number] for number in sorted(numbered)]
 
     def refresh(self) -> list[Event]:
         """Read new lines and return the new events."""
