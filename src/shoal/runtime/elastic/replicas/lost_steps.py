@@ -59,6 +59,11 @@ class LostSteps:
     def _furthest(self) -> Furthest:
         return self._history.attendance.furthest
 
+    @property
+    def may_wait(self) -> bool:
+        """Whether this member has heard of a later step than its own, so that its speed decides for how long."""
+        return self._furthest.step > self._history.done + FEW_STEPS and not self._furthest.is_given_up
+
     def record_step(self, step: int, holders: Iterable[Peer] | None = None) -> None:
         """Record that `holders` have done `step` steps; by default, the members that take steps in this epoch."""
         holders = tuple(sorted(self._active if holders is None else holders))
@@ -75,7 +80,8 @@ class LostSteps:
         furthest = reduce(or_, (report.progress.attendance.furthest for report in reports.values()))
         self._record(furthest)
         self._awaited = [peer for peer in furthest.holders if peer not in reports]
-        if not (wait_s := self._wait_s(furthest, decision)):
+        is_timed = any(report.compute.speed for report in reports.values())
+        if not (is_timed and (wait_s := self._wait_s(furthest, decision))):
             self._deadline = None
             return decision
         now = self._world.now()
