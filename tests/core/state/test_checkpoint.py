@@ -22,11 +22,11 @@ from shoal.core.state.checkpoint import (
     find,
     latest,
     offers,
-    prune,
     read_shard,
     step_folder,
     write_shard,
 )
+from shoal.core.state.rotation import prune
 from shoal.errors import UserError
 
 PEERS = ["a", "b/1", "c"]

@@ -216,8 +216,8 @@ def test_the_newest_checkpoint_is_used_until_an_evaluation_is_worse_and_the_best
     assert chosen(tmp_path, None).step == 3
     save(4, replace(record, evaluated=4))
     assert chosen(tmp_path, 4).step == 4
-    assert checkpoint.make_room(tmp_path) and checkpoint.committed(tmp_path) == [2, 4]
-    assert checkpoint.make_room(tmp_path) and checkpoint.committed(tmp_path) == [4]
+    assert rotation.make_room(tmp_path) and checkpoint.committed(tmp_path) == [2, 4]
+    assert rotation.make_room(tmp_path) and checkpoint.committed(tmp_path) == [4]
 
 
 @pytest.mark.quick

@@ -13,7 +13,7 @@ from runtime.worker import test_elastic_run as replicas
 from runtime.worker import test_pooled_faults as pools
 from runtime.worker.hosted import Members, Session, fill_disk
 from runtime.worker.test_pooled_faults import plans_once
-from shoal.core.state import checkpoint
+from shoal.core.state import checkpoint, rotation
 from shoal.core.world import Peer
 from shoal.job import Job
 from shoal.runtime.elastic.stages import placement
@@ -149,7 +149,7 @@ def test_no_room_is_made_at_the_cost_of_the_last_intact_checkpoint(tmp_path: Pat
     for step in (2, 4, 6):
         checkpoint.commit(tmp_path, step, [checkpoint.write_shard(tmp_path, step, A, {}, {}, {})], {})
     (checkpoint.step_folder(tmp_path, 6) / checkpoint.shard_name(A)).write_bytes(b"damaged")
-    assert [checkpoint.make_room(tmp_path), checkpoint.make_room(tmp_path)] == [True, False]
+    assert [rotation.make_room(tmp_path), rotation.make_room(tmp_path)] == [True, False]
     assert checkpoint.committed(tmp_path) == [4, 6]
 
 

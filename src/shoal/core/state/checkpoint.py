@@ -11,12 +11,11 @@ differ from its manifest is damaged, and `latest` falls back to the previous one
 
 from __future__ import annotations
 
-import errno
 import hashlib
 import json
 import os
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -229,7 +228,7 @@ def newest(folder: Path) -> Found | None:
 
 def committed(folder: Path) -> list[int]:
     """Steps of all committed checkpoints, the newest last."""
-    return [step for step in _steps(folder) if (step_folder(folder, step) / MANIFEST).is_file()]
+    return [step for step in begun(folder) if (step_folder(folder, step) / MANIFEST).is_file()]
 
 
 def best_so_far(folder: Path) -> best.Best | None:
@@ -246,12 +245,6 @@ def best_step(folder: Path) -> int | None:
     return None if record is None else record.step
 
 
-def expendable(folder: Path) -> list[int]:
-    """The committed checkpoints but the newest, in the order in which a full disk deletes them: the best one last."""
-    best_one = best_step(folder)
-    return sorted(committed(folder)[:-1], key=lambda step: step == best_one)
-
-
 def offers(folder: Path, *, peers: Sequence[Peer], mine: Peer) -> list[int]:
     """The steps that peer `mine` can resume from, oldest first: those with an undamaged manifest and shards.
 
@@ -259,7 +252,7 @@ def offers(folder: Path, *, peers: Sequence[Peer], mine: Peer) -> list[int]:
     resume from the newest step that all of them offer.
     """
     steps: list[int] = []
-    for step in _steps(folder):
+    for step in begun(folder):
         with suppress(DamagedError):
             found = find(folder, step)
             _verify_shards(found, only=[mine] if sorted(found.shards) == sorted(peers) else None)
@@ -332,56 +325,6 @@ def shard_file(found: Found, peer: Peer) -> Path:
     return found.path / found.shards[peer].file
 
 
-def prune(folder: Path, keep: int, *, mine: Peer | None = None) -> list[int]:
-    """Delete all but the newest `keep` committed checkpoints, and unfinished ones older than the newest whole one.
-
-    The newest intact checkpoint and the best one stay whatever `keep` says, and so do files that Shoal did not write.
-
-    Args:
-        mine: the calling peer. If peers do not share a disk, a checkpoint counts as intact when this peer's shard and
-            all other local ones are; at least two are kept then, since another peer may not know of the newest yet.
-
-    Returns:
-        The steps deleted, oldest first.
-    """
-    steps = _steps(folder)
-    best_one = best_step(folder)
-    if {*steps} <= {best_one, *committed(folder)[-max(keep, 1) :]}:  # nothing could go, so no shard need be hashed
-        return []
-    whole = next((step for step in reversed(steps) if _is_whole(folder, step, mine)), None)
-    if whole is None:
-        return []
-    newest_whole = find(folder, whole)
-    apart = len(_here(newest_whole)) < len(newest_whole.shards)
-    stay = {whole, best_one, *committed(folder)[-max(keep, 1 + apart) :]}
-    gone = [step for step in steps if step < whole and step not in stay]
-    for step in gone:
-        withdraw(folder, step)
-    return gone
-
-
-def make_room(folder: Path) -> bool:
-    """Delete the most `expendable` checkpoint, if the local shards of a newer one are intact. False if none is."""
-    steps = committed(folder)
-    for step in reversed(steps[1:]):
-        with suppress(UserError):
-            found = find(folder, step)
-            _verify_shards(found, only=_here(found) or None)
-            withdraw(folder, next(older for older in expendable(folder) if older < step))
-            return True
-    return False
-
-
-def with_room[T](folder: Path, write: Callable[[], T]) -> T:
-    """Call `write`, and again after each `make_room` in `folder` for as long as the disk is full."""
-    while True:
-        try:
-            return write()
-        except OSError as error:
-            if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not make_room(folder):
-                raise
-
-
 def withdraw(folder: Path, step: int) -> None:
     """Delete the checkpoint of `step`, manifest first, so that an interrupted deletion leaves no checkpoint."""
     path = step_folder(folder, step)
@@ -403,21 +346,22 @@ def _own(t: Tensor) -> Tensor:
     return t if t.ndim else t.clone()
 
 
-def _is_whole(folder: Path, step: int, mine: Peer | None) -> bool:
+def is_intact(folder: Path, step: int, mine: Peer | None) -> bool:
+    """Whether all shards of a checkpoint are intact; with `mine`, that peer's and the others on this disk."""
     try:
         found = find(folder, step)
-        _verify_shards(found, only=None if mine is None else {mine, *_here(found)})
+        _verify_shards(found, only=None if mine is None else {mine, *local_shards(found)})
     except UserError:
         return False
     return True
 
 
-def _here(found: Found) -> list[Peer]:
+def local_shards(found: Found) -> list[Peer]:
     """The peers whose shards are on this disk."""
     return [peer for peer, info in found.shards.items() if (found.path / info.file).exists()]
 
 
-def _steps(folder: Path) -> list[int]:
+def begun(folder: Path) -> list[int]:
     """The steps of all checkpoint folders, committed or not, in ascending order."""
     found = [path for path in folder.iterdir() if path.is_dir()] if folder.is_dir() else []
     steps = sorted({int(match[1]) for path in found if (match := _STEP.fullmatch(path.name))})

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial, reduce
 
@@ -89,6 +89,8 @@ class Gate:
         """Peer whose contribution the synchronisation algorithm rejected → the first reason."""
         self.decided: tuple[int, float] | None = None
         """The last decided step, and the scale of its gradients."""
+        self.defers: Callable[[Diverged], bool] = lambda error: False
+        """Whether the caller deals with a divergence after the step, which is then only skipped."""
 
     def refuse(self, peer: Peer, t: int, why: str) -> None:
         """Log, once per peer, that the contribution of `peer` to step `t` is unusable."""
@@ -225,16 +227,25 @@ class Gate:
                 why = f"gradients were not finite in {self._bad_steps} steps in a row"
                 if self._scaling:
                     why += ', even unscaled; if the model overflows in float16, write run.precision = "float32"'
-                round_.error = Diverged(f"peer {self._world.me!r} at step {t}: {why}")
+                error = Diverged(f"peer {self._world.me!r} at step {t}: {why}")
+                round_.error = None if self.defers(error) else error
         if self._loss_scale is not None:
             self._set_loss_scale(self._loss_scale.after(t, overflowed=not math.isfinite(norm)))
         self.decided = t, round_.scale
         round_.opened.set()
 
     @property
+    def failed_steps(self) -> int:
+        """The latest steps in a row that were skipped because of this worker's model."""
+        return self._own_bad_steps if self._has_other_replicas else self._bad_steps
+
+    @property
+    def _has_other_replicas(self) -> bool:
+        return self._world.open and len(self._route) == 1 and len(self._world.peers) > 1
+
+    @property
     def _has_diverged(self) -> bool:
-        can_go_on = self._world.open and len(self._route) == 1 and len(self._world.peers) > 1
-        if can_go_on and self._own_bad_steps < self._max_bad_steps:
+        if self._has_other_replicas and self._own_bad_steps < self._max_bad_steps:
             return self._bad_steps >= 2 * self._max_bad_steps
         return self._bad_steps >= self._max_bad_steps
 

@@ -19,13 +19,14 @@ from pydantic import TypeAdapter
 from shoal.data import Leases
 
 KEY = "soundness"
-"""In the metadata of a checkpoint."""
+FINISHED = "finished"
+"""In the metadata of a checkpoint: its `Soundness`, and whether it is a run's result."""
 WINDOW = 10
 """The least steps of a window."""
 MARGIN = 5
-"""A model is sound once these further steps have had a usual loss."""
+"""A model is sound once these further steps have had a usual loss, and half a window if that is more."""
 RECENT = 8
-"""The windows from which the noise is estimated."""
+"""The windows from which the noise is estimated, and the spikes that are remembered."""
 LEVEL_WINDOWS = 3
 """The level is the median of so many windows."""
 SAMPLE_NOISE = 0.7
@@ -56,7 +57,7 @@ class Returns:
         orders: how many of them a user has ordered.
         tries: how many spikes in a row have led to the last one.
         rate: the factor on the learning rate.
-        reached: the step at which the last one began.
+        reached: the step at which the last spike was given up.
         start: the checkpoint that it has led to, as far as those who decided on it knew.
         reason: why it was needed.
         offset: in a fixed order of samples, step t takes those of step t + `offset`.
@@ -71,7 +72,7 @@ class Returns:
     start: int = 0
     reason: str = ""
     offset: int = 0
-    skipped: Leases = Leases()
+    skipped: Leases = field(default_factory=Leases)
 
     @property
     def has_given_up(self) -> bool:
@@ -97,12 +98,12 @@ class Returns:
             skipped=self.skipped | used,
         )
 
-    def after_order(self, step: int, reached: int) -> Returns:
+    def after_order(self, step: int) -> Returns:
         """These returns and one that a user has ordered, who then also decides on the learning rate."""
         return Returns(
             targets=(*self.targets, step),
             orders=self.orders + 1,
-            reached=reached,
+            reached=step,
             start=step,
             reason="the organiser has resumed the run from an earlier checkpoint",
             offset=self.offset,
@@ -111,106 +112,6 @@ class Returns:
     def resumed(self) -> Returns:
         """These returns, for a run that its user resumes. One that has given up begins its tries anew."""
         return replace(self, tries=0, rate=1.0) if self.has_given_up else self
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Soundness:
-    """The history of a model's training loss. The field names are a stored format.
-
-    Args:
-        judged: the step at which the last window has ended.
-        sound: the last step after which the model is known to have been sound.
-        start: the loss of the first step, until a window has been judged.
-        losses: those of the recent windows outside spikes.
-        lowest: the lowest level.
-        spike: the losses of the windows of the present spike.
-        is_alarmed: that spike has not passed.
-        open_steps, open_sum: the steps of the unfinished window that have a loss, and the sum of those.
-    """
-
-    judged: int = 0
-    sound: int = 0
-    start: float | None = None
-    losses: tuple[float, ...] = ()
-    lowest: float | None = None
-    spike: tuple[float, ...] = ()
-    is_alarmed: bool = False
-    open_steps: int = 0
-    open_sum: float = 0.0
-    returns: Returns = field(default_factory=Returns)
-
-    @property
-    def standing(self) -> tuple[int, ...]:
-        """Orders the records of members that meet. A return counts as far as the spike that it has undone, so it
-        prevails over the members that slept through that spike, but not over those that got past it."""
-        returns = self.returns
-        reach = max(self.sound, returns.reached if returns.tries else 0)
-        return returns.orders, reach, len(returns.targets), self.sound, self.judged, self.is_alarmed
-
-    @property
-    def alarm(self) -> str:
-        """The present spike, for the user."""
-        level = self.start if self.lowest is None else self.lowest
-        return f"the loss rose from {level:.3g} to {max(self.spike):.3g}, and has not come back"
-
-    def with_start(self, loss: float, targets: float) -> Soundness:
-        """With the summed `loss` of a step as its first level, if it has none."""
-        is_usable = targets >= LEAST_TARGETS and math.isfinite(loss)
-        return replace(self, start=loss / targets) if is_usable and self.start is None and not self.losses else self
-
-    def after(self, done: int, steps: int, loss: float | None, limit: Limit, *, is_last: bool = False) -> Soundness:
-        """This history with the mean `loss` of the `steps` before `done`. None says nothing about the model.
-
-        Args:
-            is_last: no step follows, in which a spike could pass.
-        """
-        if self.is_alarmed:
-            return self
-        history = self
-        if loss is not None and math.isfinite(loss) and limit.factor:
-            history = replace(self, open_steps=self.open_steps + steps, open_sum=self.open_sum + steps * loss)
-        if done - self.judged < WINDOW and not is_last:
-            return history
-        closed = replace(history, judged=done, open_steps=0, open_sum=0.0)
-        if history.open_steps:
-            mean = float(f"{history.open_sum / history.open_steps:.5g}")
-            return closed._with_window(mean, history.open_steps * limit.batch, limit, is_last=is_last)
-        return closed if self.spike else replace(closed, sound=max(self.sound, done - MARGIN))
-
-    def _with_window(self, loss: float, samples: int, limit: Limit, *, is_last: bool) -> Soundness:
-        near, far = self._bounds(samples, limit)
-        if loss > (near if self.spike else far):
-            spike = (*self.spike, loss)
-            is_lasting = len(spike) >= SPIKE_WINDOWS or (loss > far and (len(spike) >= FAR_WINDOWS or is_last))
-            return replace(self, spike=spike, is_alarmed=is_lasting)
-        losses = (*self.losses, loss)[-RECENT:]
-        level = median(losses[-LEVEL_WINDOWS:])
-        lowest = level if self.lowest is None or len(losses) <= LEVEL_WINDOWS else min(level, self.lowest)
-        is_usual = loss <= min(near, (lowest + far) / 2)  # a slow rise is no more sound than a spike
-        sound = max(self.sound, self.judged - MARGIN) if is_usual else self.sound
-        return replace(self, sound=sound, start=None, losses=losses, lowest=lowest, spike=())
-
-    def _bounds(self, samples: int, limit: Limit) -> tuple[float, float]:
-        """The highest loss of a window of `samples` that ends a spike, and the highest that begins none."""
-        if self.lowest is None:
-            bound = math.inf if self.start is None else self.start + (limit.factor - 1) * max(1.0, abs(self.start))
-            return bound, bound
-        scale = max(1.0, abs(self.lowest))
-        changes = [abs(after - before) for before, after in pairwise(self.losses)]
-        noise = max(median(changes or [0.0]), scale * SAMPLE_NOISE / math.sqrt(samples))
-        rise = (limit.factor - 1) * scale * (FAR_SHARE if limit.is_steady else 1.0)
-        far = self.lowest + rise + FAR_DEVIATIONS * noise
-        near = median(self.losses[-LEVEL_WINDOWS:]) + NEAR_SHARE * scale + NEAR_DEVIATIONS * noise
-        return min(near, far) if limit.is_steady else far, far
-
-    def at(self, step: int) -> Soundness:
-        """This history for a run that goes on after `step` steps. Much later losses say nothing about that model."""
-        if step >= self.judged:
-            return self
-        if step < self.judged - 2 * WINDOW:
-            return Soundness(judged=step, sound=min(step, self.sound), returns=self.returns)
-        spike = self.spike if step > self.sound else ()
-        return replace(self, judged=step, sound=min(step, self.sound), spike=spike, open_steps=0, open_sum=0.0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -229,28 +130,149 @@ class Limit:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Soundness:
+    """The history of a model's training loss. The field names are a stored format.
+
+    Args:
+        observed, judged: the steps at which the last losses and the last window have ended.
+        sound: the last step after which the model is known to have been sound.
+        start: the loss of the first step, until a window has been judged.
+        losses: those of the recent windows outside spikes.
+        lowest: the lowest level.
+        spike: the losses of the windows of the present spike.
+        is_alarmed: that spike has not passed.
+        passed: for recent spikes that have, the sound steps before and after them.
+        open_steps, open_sum: the steps of the unfinished window that have a loss, and the sum of those.
+    """
+
+    observed: int = 0
+    judged: int = 0
+    sound: int = 0
+    start: float | None = None
+    losses: tuple[float, ...] = ()
+    lowest: float | None = None
+    spike: tuple[float, ...] = ()
+    is_alarmed: bool = False
+    passed: tuple[tuple[int, int], ...] = ()
+    open_steps: int = 0
+    open_sum: float = 0.0
+    returns: Returns = field(default_factory=Returns)
+
+    @classmethod
+    def trusted(cls, step: int) -> Soundness:
+        """An empty history for the model after `step` steps."""
+        return cls(observed=step, judged=step, sound=step)
+
+    def is_sound(self, step: int) -> bool:
+        """Whether the model after `step` steps is known to have been sound."""
+        return step <= self.sound and not any(before < step < after for before, after in self.passed)
+
+    @property
+    def standing(self) -> tuple[int, ...]:
+        """Orders the records of members that meet. A return counts as far as the spike that it has undone, so it
+        prevails over the members that slept through that spike, but not over those that got past it."""
+        returns = self.returns
+        reach = max(self.sound, returns.reached)
+        return returns.orders, reach, len(returns.targets), self.sound, self.observed, self.is_alarmed
+
+    @property
+    def alarm(self) -> str:
+        """The present spike, for the user."""
+        level = self.start if self.lowest is None else self.lowest
+        return f"the loss rose from {level:.3g} to {max(self.spike):.3g}, and has not come back"
+
+    def with_start(self, loss: float, targets: float) -> Soundness:
+        """With the summed `loss` of a step as its first level, if it has none."""
+        is_usable = targets >= LEAST_TARGETS and math.isfinite(loss)
+        return replace(self, start=loss / targets) if is_usable and self.start is None and not self.losses else self
+
+    def after(self, done: int, loss: float | None, limit: Limit, *, is_last: bool = False) -> Soundness:
+        """This history with the mean `loss` of the further steps up to `done`. None says nothing about the model.
+
+        Args:
+            is_last: no step follows, in which a spike could pass.
+        """
+        steps = done - self.observed
+        if self.is_alarmed or steps <= 0:
+            return self
+        history = replace(self, observed=done)
+        if loss is not None and math.isfinite(loss) and limit.factor:
+            history = replace(history, open_steps=self.open_steps + steps, open_sum=self.open_sum + steps * loss)
+        if done - self.judged < WINDOW and not is_last:
+            return history
+        closed = replace(history, judged=done, open_steps=0, open_sum=0.0)
+        verified = max(self.sound, done - max(MARGIN, (done - self.judged) // 2))
+        if not history.open_steps:
+            return closed if self.spike else replace(closed, sound=verified)
+        mean = float(f"{history.open_sum / history.open_steps:.5g}")
+        near, far = self._bounds(history.open_steps * limit.batch, limit)
+        if mean > (near if self.spike else far):
+            spike = (*self.spike, mean)
+            is_lasting = len(spike) >= SPIKE_WINDOWS or (mean > far and (len(spike) >= FAR_WINDOWS or is_last))
+            return replace(closed, spike=spike, is_alarmed=is_lasting)
+        closed = closed._with_usual(mean)
+        is_rising = self.lowest is not None and mean > min(near, (self.lowest + far) / 2)
+        if self.spike:
+            closed = replace(closed, passed=(*self.passed, (self.sound, verified))[-RECENT:])
+        return closed if is_rising else replace(closed, sound=verified)
+
+    def _with_usual(self, loss: float) -> Soundness:
+        """With the `loss` of a window outside a spike."""
+        losses = (*self.losses, loss)[-RECENT:]
+        level = median(losses[-LEVEL_WINDOWS:])
+        lowest = level if self.lowest is None or len(losses) <= LEVEL_WINDOWS else min(level, self.lowest)
+        return replace(self, start=None, losses=losses, lowest=lowest, spike=())
+
+    def _bounds(self, samples: int, limit: Limit) -> tuple[float, float]:
+        """The highest loss of a window of `samples` that ends a spike, and the highest that begins none."""
+        if self.lowest is None:
+            bound = math.inf if self.start is None else self.start + (limit.factor - 1) * max(1.0, abs(self.start))
+            return bound, bound
+        scale = max(1.0, abs(self.lowest))
+        changes = [abs(after - before) for before, after in pairwise(self.losses)]
+        noise = max(median(changes or [0.0]), scale * SAMPLE_NOISE / math.sqrt(samples))
+        rise = (limit.factor - 1) * scale * (FAR_SHARE if limit.is_steady else 1.0)
+        far = self.lowest + rise + FAR_DEVIATIONS * noise
+        near = median(self.losses[-LEVEL_WINDOWS:]) + NEAR_SHARE * scale + NEAR_DEVIATIONS * noise
+        return min(near, far) if limit.is_steady else far, far
+
+    def at(self, step: int) -> Soundness:
+        """This history for a run that goes on after `step` steps. Much later losses say nothing about that model."""
+        if step >= self.observed:
+            return self
+        kept = self if step >= self.observed - 2 * WINDOW else Soundness(passed=self.passed, returns=self.returns)
+        spike = kept.spike if step > self.sound else ()
+        sound = min(step, self.sound)
+        return replace(kept, observed=step, judged=step, sound=sound, spike=spike, open_steps=0, open_sum=0.0)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
     """What a worker tells the others about the model, so that they can decide on a return.
 
     Args:
         done: its steps.
-        gradients: whether its own are finite; empty if it has computed none lately. They have ``"diverged"`` after
-            ``run.max_bad_steps``.
-        sound: the last step that it takes for sound, if it has found a fault; `checkpoint` is its newest up to there.
+        gradients: whether its own are finite; empty if it has computed none in its last epoch. They have
+            ``"diverged"`` after ``run.max_bad_steps``.
+        failing_since: the first of the steps in a row that it has skipped for that reason.
+        checkpoints: the steps of those that it has, if it has found a fault.
     """
 
     history: Soundness = field(default_factory=Soundness)
     done: int = 0
     gradients: Literal["", "finite", "failing", "diverged"] = ""
-    sound: int | None = None
-    checkpoint: int = 0
+    failing_since: int | None = None
+    checkpoints: tuple[int, ...] = ()
 
 
 _SOUNDNESS = TypeAdapter(Soundness)
 
 
-def as_meta(history: Soundness) -> dict[str, Any]:
-    return {KEY: asdict(history)}
+def as_meta(history: Soundness, *, finished_at: int | None = None) -> dict[str, Any]:
+    """The metadata of a checkpoint. The model with which a run has `finished_at` a step is sound."""
+    if finished_at is None:
+        return {KEY: asdict(history)}
+    return {KEY: asdict(replace(history, sound=finished_at, spike=())), FINISHED: True}
 
 
 def in_meta(meta: Mapping[str, Any]) -> Soundness | None:

@@ -11,6 +11,8 @@ from shoal.job.tables.base import Table
 from shoal.utils import limits
 from shoal.utils.units import Seconds, Share, WrongValueError
 
+KEEP = 3
+
 
 class Run(Table):
     """Length, precision, logging, checkpoints and timeouts of a run."""
@@ -88,7 +90,17 @@ class Run(Table):
         " is the default if checkpoint_every is set. A run also saves when it ends or is stopped.",
     )
     checkpoint_every: int = Field(default=0, ge=0, description="Steps between checkpoints; 0 saves by time only.")
-    keep: int = Field(default=3, ge=1, description="Number of checkpoints to keep; older ones are deleted.")
+    keep: int = Field(
+        default=KEEP,
+        ge=1,
+        description="Number of newest checkpoints to keep. A finished model and the last sound one are kept as well.",
+    )
+    keep_older: int = Field(
+        default=4,
+        ge=0,
+        description="Older checkpoints to keep beside those, ever further apart, within a quarter of the free disk"
+        " space. It is 0 by default if keep is changed.",
+    )
     peer_deadline: Seconds = Field(
         default=15.0,
         gt=0,
@@ -135,13 +147,15 @@ class Run(Table):
     max_bad_steps: int = Field(
         default=10,
         ge=1,
-        description="Consecutive steps with NaN or infinite gradients before the run fails. Such steps are skipped.",
+        description="Consecutive steps with NaN or infinite gradients before the run returns to a sound checkpoint."
+        " Such steps are skipped.",
     )
     divergence_limit: float = Field(
         default=3.0,
         ge=0,
-        description="The run fails if the loss is above this multiple of its starting value in 20 of 30 steps. For"
-        " a starting value below 1, the allowed rise is that for 1. Write 0 for a loss that is meant to rise.",
+        description="The run returns to a sound checkpoint if its loss rises and stays high: to this multiple of its"
+        " first value or, once it has a history, by a tenth of that rise above its lowest level. Raise it to tolerate"
+        " more. Write 0 for a loss that is meant to rise.",
     )
 
     @field_validator("divergence_limit")
@@ -156,6 +170,11 @@ class Run(Table):
     def _steps_replace_interval(cls, data: Any) -> Any:
         steps = isinstance(data, dict) and "checkpoint_every" in data
         return {"checkpoint_interval": "0 s", **data} if steps else data
+
+    @model_validator(mode="before")
+    @classmethod
+    def _changed_keep_is_all(cls, data: Any) -> Any:
+        return {"keep_older": 0, **data} if isinstance(data, dict) and data.get("keep", KEEP) != KEEP else data
 
     @model_validator(mode="before")
     @classmethod

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 
 from shoal.core.world import Members, Peer
 from shoal.errors import LACKS_MEMBERS, PeerError, PeerLost, UserError
@@ -30,6 +31,7 @@ from shoal.runtime.elastic.reports import (
     agreed_best,
     have_assembled,
 )
+from shoal.runtime.elastic.returning import Returning
 from shoal.runtime.elastic.revising import Reviser
 from shoal.runtime.elastic.views import without_bypassed
 from shoal.runtime.hooks.federation import has_sites, members_needed
@@ -38,6 +40,7 @@ from shoal.runtime.loop.epoch import Epoch
 from shoal.runtime.loop.lifecycle import Phase
 from shoal.runtime.loop.membership import Membership
 from shoal.runtime.loop.reporting import Outcome, Report
+from shoal.runtime.loop.returns import GoingBack
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.setup import Parts
 from shoal.utils.system import quoted
@@ -59,6 +62,7 @@ class Controller[HeldT, OrderT](Membership):
         self._supply = member.supply
         self._ending = RunEnding(member)
         self._reviser = Reviser(member)
+        self._returning = Returning(member, is_sharded=layout.is_sharded)
         self._paths = PathWatch(member)
         self._clock = RegroupClock(member.world, member.history)
         self._departure = Departure(member, is_sharded=layout.is_sharded)
@@ -76,17 +80,24 @@ class Controller[HeldT, OrderT](Membership):
 
     async def prepare(self) -> None:
         world = self._world
+        has_returned = self._history.watch.has_returned
         will_train = not (self._run_options.is_kept or self._run_options.ends_run())
-        measures = will_train and (world.members.mark == 0 or len(world.present) > len(world.peers))
+        measures = (
+            will_train and not has_returned and (world.members.mark == 0 or len(world.present) > len(world.peers))
+        )
         await self._layout.prepare(measures=measures)
+        if has_returned:
+            self._clock.align()
         self._update_rules()
         if measures:
             await self._member.monitor.links.survey()
         self._ending.record_start()
 
     def _update_rules(self) -> None:
-        """Let the decisions follow the present revision of the settings."""
+        """Let the decisions follow the present revision of the settings, and the returns."""
         self._layout.rules.job = self._member.job
+        if self._supply is not None:
+            self._supply.order = replace(self._supply.order, offset=self._history.watch.returns.offset)
         self._layout.rules.block_order = self._supply and self._supply.order
 
     # ------------------------------------------------------------------------------------------------- between epochs
@@ -94,7 +105,7 @@ class Controller[HeldT, OrderT](Membership):
     async def enter(self, last: Parts | None) -> Epoch | None:
         world = self._world
         clock = self._clock
-        while world.me in world.peers:
+        while world.me in world.peers and self._history.watch.pending is None:
             if await self._paths.await_connection(clock, MEMBERS_WAIT_S) or await self._ending.await_callers(clock):
                 continue
             match await self._begin(last):
@@ -107,6 +118,8 @@ class Controller[HeldT, OrderT](Membership):
                     goes_on = await self._follow(last)
             if not goes_on:
                 break
+        if self._history.watch.pending is not None:
+            raise GoingBack
         return None
 
     async def _begin(self, last: Parts | None) -> Epoch | Idle | None:
@@ -123,13 +136,15 @@ class Controller[HeldT, OrderT](Membership):
         meeting = EpochMeeting(self._member, layout, last)
         reports = await meeting.reports(await layout.report(last, replace(self._report(), stock=stock)))
         reports = self._reviser.agree(reports)
+        if self._returning.agree(reports, partial(layout.drawn_samples, reports)):
+            return Idle()
         self._update_rules()
         if rivals := layout.rival_holders(reports):
             self._ending.part_from(rivals, self._departure, is_sharded=layout.is_sharded)
             return Idle()
         self._learn_from(reports)
         decider = layout.rules.decider(reports)
-        decision = await meeting.decision(reports, self._previous, decider)
+        decision = layout.reviewed(reports, await meeting.decision(reports, self._previous, decider))
         self._departure.record_role()
         if world.me in decision.leaving:
             self._departure.dismiss()
@@ -151,6 +166,8 @@ class Controller[HeldT, OrderT](Membership):
             return entry
         monitor.begin(layout.forecast(reports, decision), self._outline(decision))
         self._reviser.begin(decision)
+        if not decision.lacking:
+            self._history.watch.begin_epoch(decision.step)
         self._previous = decision
         self._known_epoch = world.members.epoch
         self._lacking = decision.lacking if entry is not None and entry.lacks_members else ""
@@ -198,6 +215,7 @@ class Controller[HeldT, OrderT](Membership):
             is_kept=self._is_kept,
             evaluation=history.evaluation if self._has_last_evaluation else {},
             settled=self._has_served,
+            verdict=history.watch.verdict(history.done),
         )
         progress = self._reviser.completed(progress)
         wishes = Wishes(
@@ -298,15 +316,18 @@ class Controller[HeldT, OrderT](Membership):
             case _:
                 return await self._clock.await_change(self._run_options.should_stop)
 
-    async def _ask_for_epoch(self) -> bool:
-        """Ask for an epoch that sends the final model to the members on standby. Returns False if none is agreed in
-        time."""
+    async def _ask_for_epoch(self, reason: str = "members on standby lack the final model") -> bool:
+        """Ask for an epoch after the last step. Returns False if none is agreed in time."""
         world = self._world
         deadline = world.now() + self._member.job.run.wait_deadline
-        self._member.monitor.renew("members on standby lack the final model")
+        self._member.monitor.renew(reason)
         return await self._clock.await_change(lambda: world.now() > deadline)
 
     async def postpones_end(self) -> bool:
+        watch = self._history.watch
+        if watch.history.is_alarmed or watch.is_failure_common:
+            return await self._ask_for_epoch("the model may not be sound")
+        watch.leave_alone(has_own_folder=False)
         return await self._ending.postpones_end(self._clock)
 
     def _begin_waiting(self) -> None:
@@ -352,6 +373,7 @@ class Controller[HeldT, OrderT](Membership):
             self._member.monitor.renew("this member reaches only some of the others")
         self._ending.poll()
         self._reviser.poll()
+        self._returning.poll()
         self._layout.poll()
 
     def _warn_host(self) -> None:

@@ -139,7 +139,7 @@ class ResultKeeper:
             The new outcome if they have a later end, to which this member has then trained on with them.
         """
         lacking = self._lacking
-        history = History(self._world, self._job, self._history.revision)
+        history = History(self._world, self._job, self._history.revision, self._history.watch)
         history.attendance.merge(self._history.attendance)
         history.record_evaluation_report(self._history.evaluation)
         if lacking:

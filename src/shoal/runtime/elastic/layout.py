@@ -12,11 +12,13 @@ from typing import Any
 
 from shoal.core.plan import Plan
 from shoal.core.world import Peer, World
+from shoal.data import Leases
 from shoal.errors import PeerError
 from shoal.job import Job
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.decision import Decision, LayoutRules
 from shoal.runtime.elastic.forecast import EpochForecast
+from shoal.runtime.elastic.last_holder import LastHolder
 from shoal.runtime.elastic.monitor import Monitor
 from shoal.runtime.elastic.notices import LeaderNotice, Notices
 from shoal.runtime.elastic.reports import MemberReport, Reports
@@ -53,6 +55,7 @@ class MemberContext:
     history: History
     monitor: Monitor
     notices: Notices
+    last_holder: LastHolder
     supply: Supply | None = None
     shows_wait: bool = False
 
@@ -134,6 +137,10 @@ class ElasticLayout[HeldT, OrderT](ABC):
         """The members that have another final model than the one that the others are to get."""
         return []
 
+    def drawn_samples(self, reports: Reports[HeldT]) -> Leases:
+        """The samples that the members have taken, unless they keep a fixed order."""
+        return Leases()
+
     def addendum(self, reports: Reports[HeldT]) -> HeldT | None:
         """The state that `report` has left out, if these `reports` show that it is needed; otherwise None. Either all
         members have an addendum, or none."""
@@ -146,6 +153,10 @@ class ElasticLayout[HeldT, OrderT](ABC):
     def vetted(self, reports: Reports[HeldT]) -> Reports[HeldT]:
         """`reports` without what a faulty member may have spoilt. All members must get the same result."""
         return reports
+
+    def reviewed(self, reports: Reports[HeldT], decision: Decision[OrderT]) -> Decision[OrderT]:
+        """`decision`, or one in which the members wait instead. Either all members wait, or none."""
+        return decision
 
     @abstractmethod
     async def move(

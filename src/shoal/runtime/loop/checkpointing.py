@@ -19,8 +19,8 @@ from torch import Tensor, nn
 
 from shoal.core import inputs
 from shoal.core.decisions import decide_at_leader, validated
-from shoal.core.state import checkpoint, merge, snapshot
-from shoal.core.state.best import Best, as_meta, in_meta
+from shoal.core.state import checkpoint, merge, rotation, snapshot, soundness
+from shoal.core.state.soundness import Soundness
 from shoal.core.world import Peer, Tag, Task, Work, World
 from shoal.job import Job
 from shoal.job.migrations import OTHER_TOKENS
@@ -29,6 +29,7 @@ from shoal.runtime.loop.resume_checks import manifest_meta, refuse_other_base, r
 from shoal.runtime.step.setup import Parts
 
 WHOLE = "checkpoint-whole"
+PROGRESS = "checkpoint-progress"
 OnSaved = Callable[[int, Path | str], None]
 """Called with a checkpoint's step, and its folder or the reason why it has failed."""
 
@@ -67,7 +68,7 @@ class Saver:
         """Whether communication is drained before saving, which makes workers wait for each other."""
         self._pending: Task[None] | None = None
         self._saved = self._confirmed = -1
-        self._best_at: dict[int, Best | None] = {}
+        self._progress: dict[int, Mapping[str, Any]] = {}
         """For each checkpoint's manifest, which is written later."""
         self._replacement: nn.Module | None = None
 
@@ -98,16 +99,16 @@ class Saver:
         return notes
 
     async def save(
-        self, step: int, *, counted: bool = True, best: Best | None = None, model: nn.Module | None = None
+        self, step: int, progress: Mapping[str, Any], *, counted: bool = True, model: nn.Module | None = None
     ) -> None:
         """Write the state after `step` steps. Returns once this shard is on disk; the commit runs in the background.
 
         Args:
+            progress: `History.meta_at`, which is recorded in the manifest.
             counted: as for `decide_at_leader`.
-            best: is recorded in the manifest.
             model: its values are written in place of the worker's own.
         """
-        self._best_at[step] = best
+        self._progress[step] = progress
         self._replacement = model
         if self.settles:
             await self.flush()
@@ -166,9 +167,9 @@ class Saver:
             fields -= set(merge.OWN_MOMENTS)
         return fields
 
-    def best_at(self, step: int) -> Best | None:
-        """What the checkpoint of `step` records, if the job keeps the best one."""
-        return in_meta(checkpoint.find(self._folder, step).meta) if self._job.run.keep_best else None
+    def meta_at(self, step: int) -> Mapping[str, Any]:
+        """The metadata in the manifest of the checkpoint of `step`."""
+        return checkpoint.find(self._folder, step).meta
 
     def load_alone(self, mark: str) -> tuple[int, Mapping[str, Any]] | None:
         """Restore the newest shard on this disk, preferably this peer's. Other members supply any newer state.
@@ -248,11 +249,14 @@ class Saver:
         """Returns the checkpoint's folder, or why there is none."""
         peers = self.peers
         committed = False
+        self._progress[step] = await decide_at_leader(  # only the leader has all workers' losses
+            self._world, peers, Tag(PROGRESS, step), self._progress[step], lambda each: each[0], counted=False
+        )
 
         def decide(reports: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
             nonlocal committed
             if failed := [report for report in reports if "problem" in report]:
-                return {**failed[0], "oldest": checkpoint.expendable(self._folder)[:1]}
+                return {**failed[0], "oldest": rotation.expendable(self._folder, self._soundness(step))[:1]}
             infos = [
                 shard for peer, report in zip(peers, reports, strict=True) for shard in _shards(report, peer, step)
             ]
@@ -273,7 +277,8 @@ class Saver:
         return checkpoint.step_folder(self._folder, step)
 
     async def _prune(self) -> None:
-        prune = partial(checkpoint.prune, self._folder, self._job.run.keep, mine=self._world.me)
+        run = self._job.run
+        prune = partial(rotation.prune, self._folder, run.keep, older=run.keep_older, mine=self._world.me)
         await self._world.run(prune, Work("prune", lane="to_host", slow=True))  # it hashes the newest shards
 
     def _commit(self, step: int, infos: Sequence[checkpoint.ShardInfo]) -> bool:
@@ -284,7 +289,10 @@ class Saver:
         return True
 
     def _manifest_meta(self, step: int) -> dict[str, Any]:
-        return manifest_meta(self._job, self._corpus, self._frozen) | as_meta(self._best_at[step])
+        return manifest_meta(self._job, self._corpus, self._frozen) | dict(self._progress[step])
+
+    def _soundness(self, step: int) -> Soundness | None:
+        return soundness.in_meta(self._progress[step])
 
 
 class ReplicaSaver(Saver):
@@ -297,7 +305,7 @@ class ReplicaSaver(Saver):
     all_or_nothing = False
 
     def _write(self, step: int) -> dict[str, Any]:
-        return checkpoint.with_room(self._folder, partial(super()._write, step))
+        return rotation.with_room(self._folder, partial(super()._write, step), self._soundness(step))
 
     async def _commit_all(self, step: int, own_report: dict[str, Any], counted: bool) -> Path | str:
         peers = self.peers
@@ -311,7 +319,7 @@ class ReplicaSaver(Saver):
         problem = str(own_report.get("problem", ""))
         try:
             commit = partial(self._commit, step, _shards(decision, peers[0], step))
-            if not problem and checkpoint.with_room(self._folder, commit):
+            if not problem and rotation.with_room(self._folder, commit, self._soundness(step)):
                 await self._prune()
         except OSError as error:
             problem = cannot_write(self._world.me, error)

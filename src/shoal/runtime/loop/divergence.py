@@ -1,51 +1,231 @@
-"""Stops a run whose loss stays far above its starting value. The `Gate` only notices what is not finite."""
+"""Watches a run's losses and gradients, and decides when it returns to a sound checkpoint.
+
+`shoal.core.state.soundness` has the rules for the losses. To return, every worker ends its run with `GoingBack`, and
+resumes it in the same process.
+"""
 
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from statistics import median_low
+from typing import Any, NamedTuple
 
 from shoal.core.plan import Plan
+from shoal.core.state import Gate, soundness
+from shoal.core.state.soundness import MARGIN, Limit, Returns, Soundness, Verdict
 from shoal.core.world import Peer
+from shoal.data import Leases
 from shoal.errors import Diverged
 from shoal.job import Job
-from shoal.runtime.step.meter import Tally
+from shoal.runtime.loop import returns
+from shoal.runtime.loop.folder import RunFolder
+from shoal.utils.text import plural
 
-WINDOW = 30
-STEPS_ABOVE = 20
-"""The loss must exceed the limit in this many of the last `WINDOW` steps, so that a run can recover from a spike."""
-LEAST_TARGETS = 8
-"""The starting value is the mean of the first steps that together have this many targets."""
 EXACT_MIXINGS = ("all-reduce", "direct-all-reduce")
+FAILING_STEPS = 2
+"""A model is in doubt once so many steps in a row had gradients that are not finite."""
+NOT_FINITE = "the gradients are no longer finite"
 
 
-class DivergenceCheck:
-    """Watches the losses of one worker's own samples."""
+class Losses(NamedTuple):
+    """A worker's sums since its last progress report, those of its first step, and `Gate.failed_steps`."""
 
-    def __init__(self) -> None:
-        self._start = Tally()
-        self._above = deque[bool](maxlen=WINDOW)
+    loss: float
+    weight: float
+    first_loss: float
+    first_weight: float
+    failed_steps: float
 
-    def observe(self, tally: Tally, t: int, me: Peer, job: Job, plan: Plan) -> None:
-        """Count step `t`.
+
+class SoundnessWatch:
+    """One worker's knowledge of whether the run's model is sound. It outlasts returns.
+
+    Args:
+        can_return: False for a shared script, whose model is its user's own.
+    """
+
+    def __init__(self, folder: RunFolder | None, *, can_return: bool = True) -> None:
+        self._folder = folder
+        self._can_return = can_return
+        self.history = Soundness(returns=Returns() if folder is None else returns.stored(folder).resumed())
+        self.has_returned = False
+        """Whether this process has gone back."""
+        self._forget_gradients()
+
+    def _forget_gradients(self) -> None:
+        self.failure: Diverged | None = None
+        """This worker's gradients have not been finite for ``run.max_bad_steps``."""
+        self.is_failure_common = False
+        """The run's last steps have failed at most workers, all of which know that."""
+        self.pending: Soundness | None = None
+        """The history with which this worker is about to go back."""
+        self._failing_since: int | None = None
+        self._failed_steps: int | None = None
+        """As in `Gate`, once this worker has computed samples in the present epoch."""
+
+    @property
+    def returns(self) -> Returns:
+        return self.history.returns
+
+    @property
+    def is_alarmed(self) -> bool:
+        return self.history.is_alarmed or self.failure is not None
+
+    def restore(self, step: int, meta: Mapping[str, Any]) -> None:
+        """The checkpoint of `step` has been loaded. One that a return has led to is sound."""
+        history = soundness.in_meta(meta) or Soundness.trusted(step)
+        if history.returns.targets != self.returns.targets:
+            history = replace(history.at(step), sound=step, spike=(), is_alarmed=False)
+        self.history = replace(history, returns=self.returns)
+
+    def adopt(self, history: Soundness) -> None:
+        """Take another member's history, whose returns have undone nothing of this one's model."""
+        if history.returns != self.returns and self._folder is not None:
+            returns.record(self._folder, history.returns)
+        self.history = history
+
+    def begin_epoch(self, step: int) -> None:
+        self.history = self.history.at(step)
+        self._failed_steps = None
+
+    # ------------------------------------------------------------------------------------------------- while training
+
+    def defers(self, error: Diverged) -> bool:
+        """For `Gate.defers`. No return can help a model that has failed from step 0 on."""
+        if self._can_return and self._failing_since != 0:
+            self.failure = self.failure or error
+        return self.failure is not None
+
+    def observe_step(self, t: int, gate: Gate, *, has_samples: bool) -> None:
+        if has_samples:
+            self._failed_steps = gate.failed_steps
+        if gate.decided is None or gate.decided[1]:
+            self._failing_since = None
+        elif self._failing_since is None:
+            self._failing_since = t
+
+    def observe_losses(self, done: int, rows: Sequence[Losses], job: Job, *, is_judged: bool, is_elastic: bool) -> None:
+        """Count all workers' losses up to step `done`. In an elastic run their median counts, so that neither a faulty
+        member nor one member's data decides.
+
+        Args:
+            is_judged: False if the task's loss says nothing about the model.
+        """
+        active = [row for row in rows if row.weight]
+        if not active or not self._can_return:
+            return
+        total = Losses(*map(sum, zip(*active, strict=True)))
+        loss = total.loss / total.weight
+        failed_steps = max(row.failed_steps for row in rows)
+        if is_elastic:
+            loss = median_low(_ordered(row.loss / row.weight) for row in active)
+            failed_steps = median_low(row.failed_steps for row in active)
+        limit = Limit(
+            factor=job.run.divergence_limit if is_judged else 0.0, batch=job.batch.size, is_steady=not job.data.private
+        )
+        is_last = done >= job.run.steps
+        before = self.history.with_start(total.first_loss, total.first_weight)
+        self.history = before.after(done, loss, limit, is_last=is_last)
+        if failed_steps >= FAILING_STEPS:
+            self.history = replace(self.history, sound=before.sound)
+            if is_last and failed_steps < done:
+                self.failure = self.failure or Diverged(f"at step {done}: {NOT_FINITE}")
+                self.is_failure_common = True
+
+    # -------------------------------------------------------------------------------------------------------- deciding
+
+    def verdict(self, done: int) -> Verdict:
+        verdict = Verdict(history=self.history, done=done, gradients="" if self._failed_steps is None else "finite")
+        if self.failure is not None:
+            verdict = replace(verdict, gradients="diverged", failing_since=self._failing_since)
+        elif (self._failed_steps or 0) >= FAILING_STEPS:
+            verdict = replace(verdict, gradients="failing", failing_since=self._failing_since)
+        if self._folder is not None and (self.is_alarmed or verdict.gradients == "failing"):
+            verdict = replace(verdict, checkpoints=returns.checkpoint_steps(self._folder))
+        return verdict
+
+    def leave_alone(self, *, has_own_folder: bool) -> None:
+        """The others go on, so this worker's failure is its own. It keeps no checkpoint that the failure has spoilt.
 
         Raises:
-            Diverged: the loss has been above ``run.divergence_limit`` for too long.
+            Diverged: there is such a failure.
         """
-        loss = tally.mean()
-        factor = job.run.divergence_limit
-        if not factor or loss is None or not math.isfinite(loss):
+        if self.failure is None:
             return
-        start = self._start.mean()
-        if start is None or self._start.weight < LEAST_TARGETS:
-            self._start.add(tally.loss, tally.weight)
-            return
-        limit = start + (factor - 1) * max(1.0, abs(start))
-        self._above.append(loss > limit)
-        if sum(self._above) >= STEPS_ABOVE:
-            steps = f"{STEPS_ABOVE} of the last {len(self._above)} steps"
-            problem = f"the loss began at {start:.3g} and was above {limit:.3g} in {steps} (now {loss:.3g})"
-            raise Diverged(f"peer {me!r} at step {t}: {problem}; {likely_cause(job, plan)}")
+        if has_own_folder and self._folder is not None and self._failing_since is not None:
+            returns.remove_unsound(self._folder, Soundness.trusted(self._failing_since - MARGIN))
+        raise self.failure
+
+    def go_back(self, job: Job, plan: Plan) -> None:
+        """Carry out the `pending` return in the run folder.
+
+        Raises:
+            Diverged: the run gives up.
+        """
+        history = self.pending
+        assert history is not None
+        decided = history.returns
+        if self._folder is not None:
+            returns.record(self._folder, decided)
+            if history.passed:
+                returns.remove_unsound(self._folder, history)
+        if decided.has_given_up:
+            kept = f"the checkpoint of step {decided.start} is sound" if decided.start else "no checkpoint was sound"
+            problem = f"{self.failure or decided.reason}, also after {plural(decided.tries - 1, 'return')}"
+            raise Diverged(f"{problem}; {likely_cause(job, plan)}; {kept}")
+        self.history = Soundness(returns=decided)
+        self.has_returned = True
+        self._forget_gradients()
+
+
+def _ordered(loss: float) -> float:
+    """`loss`, or infinity instead of NaN, which cannot be sorted."""
+    return math.inf if math.isnan(loss) else loss
+
+
+def prevailing(verdicts: Mapping[Peer, Verdict]) -> Soundness:
+    """The history that all these workers go on with."""
+    return max((verdict.history for verdict in verdicts.values()), key=lambda history: history.standing)
+
+
+def after_alarm(verdicts: Mapping[Peer, Verdict], used: Callable[[], Leases], *, is_elastic: bool) -> Soundness | None:
+    """The `prevailing` history with a further return, if one is needed. In an elastic run, gradients that are not
+    finite need one only if they are those of most workers.
+
+    Args:
+        used: gives the samples that have been drawn.
+    """
+    history = prevailing(verdicts)
+    current = [each for each in verdicts.values() if each.history.returns.targets == history.returns.targets]
+    failing = [each for each in current if each.gradients in ("failing", "diverged")]
+    is_common = not is_elastic or 2 * len(failing) > sum(bool(each.gradients) for each in current)
+    has_failed = is_common and any(each.gradients == "diverged" for each in failing)
+    if not history.is_alarmed and not has_failed:
+        return None
+    onsets = [each.failing_since for each in failing if has_failed and each.failing_since is not None]
+    history = replace(history, sound=min([history.sound, *onsets]))
+    sound = [step for each in current for step in each.checkpoints if history.is_sound(step)]
+    decided = history.returns.after_alarm(
+        target=history.sound,
+        start=max(sound, default=0),
+        reached=history.judged if history.is_alarmed else max(onsets, default=history.judged) + soundness.WINDOW,
+        reason=history.alarm if history.is_alarmed else NOT_FINITE,
+        used=used(),
+    )
+    return replace(history, returns=decided)
+
+
+def return_text(decided: Returns) -> str:
+    """Tells the user about the last of these returns."""
+    place = f"the checkpoint of step {decided.start}" if decided.start else "step 0"
+    text = f"{decided.reason}: going back to {place}"
+    if decided.tries:
+        text += ", and on with other samples"
+    if decided.tries > 1:
+        text += f" and {decided.rate:g} times the learning rate"
+    return text
 
 
 def likely_cause(job: Job, plan: Plan) -> str:

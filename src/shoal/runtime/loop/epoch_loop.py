@@ -321,10 +321,10 @@ class Training:
         for hook in self._hooks:
             await hook.prepare_step(t)
         self._show_activity(Activity("training", t))
+        self.parts.gate.defers = self.history.watch.defers
         tally = await self._dropping.step(t, self.parts.trainer.step(t))
         self.world.event("step", step=t, loss=float.hex(tally.loss), weight=tally.weight)
-        if self.parts.loaded is not None and not self.parts.loaded.task.objective:
-            self.history.divergence.observe(tally, t, self.world.me, self.job, self.plan)
+        self.history.watch.observe_step(t, self.parts.gate, has_samples=self.world.me not in self.plan.idle)
         self.history.interval.add(tally)
 
     async def _after_step(self, done: int) -> None:
@@ -333,6 +333,8 @@ class Training:
         self._reporter.warn_refused(done, self.parts)
         if self._is_due(run.log_every, done) or done == run.steps:
             self._reporter.report(done, self.parts)
+        if done == run.steps:  # the last losses decide whether the model is a result
+            await self.meter.flush()
         is_left_to_end = done == run.steps and (run.keep_best or self.parts.mixing.traits.agreed)
         if self.parts.loaded is not None and not is_left_to_end:  # with streamed deltas, only `end` has the final model
             await self._evaluate_and_save(done)
@@ -356,7 +358,7 @@ class Training:
 
     async def _retry_save(self, saver: Saver, done: int) -> None:
         """Retry the final checkpoint; the failed attempt has freed disk space."""
-        await saver.save(done, best=self.history.best)
+        await saver.save(done, self.history.meta_at(done))
         await saver.flush()
         if saver.problem:
             folder = self.run_options.folder
@@ -378,7 +380,7 @@ class Training:
             with interlude(self.world, "checkpoints"):
                 await self.finish_updates()
                 await self.digest(done)
-                await self.saver.save(done, counted=counted, best=self.history.best, model=model)
+                await self.saver.save(done, self.history.meta_at(done), counted=counted, model=model)
         self.stopping.saved()
 
     def _on_saved(self, step: int, result: Path | str) -> None:

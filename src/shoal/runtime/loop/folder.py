@@ -14,6 +14,7 @@ runs/NAME/1/
   evaluations/NAME/                     the results of ``shoal evaluate``
   privacy/PEER.json                     differential privacy: the budget that each peer has spent
   held-out/PEER                         private data: digests of the held-out data that each peer has had
+  furthest.json                         elastic runs: the furthest step that this machine has heard of, and who has it
   epochs/0001/                          pooled runs: each epoch's plan and cluster
   replicas/PEER/                        pooled runs: replicated checkpoints
 """
@@ -53,6 +54,7 @@ class RunFolder:
     evaluations = _inside("evaluations")
     epochs = _inside("epochs")
     ended = _inside("ended")
+    furthest = _inside("furthest.json")
 
     def replicas(self, peer: str) -> Path:
         return self.root / "replicas" / peer

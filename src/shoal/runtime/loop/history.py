@@ -10,11 +10,12 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
+from shoal.core.state import best, soundness
 from shoal.core.state.best import Best
 from shoal.core.world import Peer, World
 from shoal.job import Job
 from shoal.runtime.loop.attendance import Attendance
-from shoal.runtime.loop.divergence import DivergenceCheck
+from shoal.runtime.loop.divergence import SoundnessWatch
 from shoal.runtime.loop.early_stopping import is_last_step
 from shoal.runtime.loop.lifecycle import Event, Lifecycle, Model, Signal, transition
 from shoal.runtime.loop.reporting import Report
@@ -48,6 +49,8 @@ class ReportInterval:
         self.last_loss: float | None = None
         """This worker's mean loss in the interval before."""
         self._recent = deque[Tally](maxlen=RECENT_STEPS)
+        self.first_step = Tally()
+        """The sums of this worker's first step with targets."""
 
     @property
     def recent_loss(self) -> float | None:
@@ -59,6 +62,8 @@ class ReportInterval:
 
     def add(self, step: Tally) -> None:
         self._recent.append(step)
+        if not self.first_step.weight:
+            self.first_step = step
         self._tally.add(step.loss, step.weight)
         self._tally.flops += step.flops
         self._tally.extra_flops += step.extra_flops
@@ -107,19 +112,27 @@ class History:
     Steps are counted as completed ones.
     """
 
-    def __init__(self, world: World, job: Job, revision: Revision) -> None:
+    def __init__(self, world: World, job: Job, revision: Revision, watch: SoundnessWatch) -> None:
+        self._world = world
+        self.watch = watch
+        self.attendance = Attendance()
+        self._warnings: set[tuple[str, str]] = set()
         self.revision = revision
         self.job = revision.applied_to(job)
         """The job under the present `revision`."""
         self.was_extended = False
         """Whether the run has got further steps after this worker had finished it."""
+        self._begin()
+
+    def _begin(self) -> None:
+        """Set what a return to a checkpoint begins anew."""
         self.lifecycle = Lifecycle()
         self.done = 0
         self.first = 0
         """The step at which this worker began."""
         self.reported_step = 0
         """The last step after which reports, evaluation and checkpoint were completed."""
-        self.interval = ReportInterval(world)
+        self.interval = ReportInterval(self._world)
         self.baseline = Evaluated()
         """The part of the initial model's evaluation that this worker did before others joined it."""
         self.eval_loss: float | None = None
@@ -141,11 +154,8 @@ class History:
         """A failure that is not the model's own. The worker stops as for Ctrl-C, and then raises it."""
         self.code_owners: tuple[Peer, ...] = ()
         """The present members that run `RunOptions.shared_code`."""
-        self.attendance = Attendance()
-        self.divergence = DivergenceCheck()
         self._evaluated_step: int | None = None
         self._saved_step: int | None = None
-        self._warnings: set[tuple[str, str]] = set()
 
     # ------------------------------------------------------------------------------------------------- the run's life
 
@@ -175,6 +185,11 @@ class History:
         """The run that this worker has finished has got further steps."""
         self.record(Signal.RUN_EXTENDED)
         self.was_extended = True
+
+    def record_return(self) -> None:
+        """This worker begins again, from the checkpoint that `watch` has gone back to."""
+        self.was_extended = self.was_extended or self.has_final_model
+        self._begin()
 
     def record_failure(self) -> None:
         """A failure has ended whatever was under way."""
@@ -208,11 +223,18 @@ class History:
 
     # ---------------------------------------------------------------------------------------------------------- steps
 
-    def resume(self, step: int, best: Best | None) -> None:
-        """The checkpoint of `step` has been loaded."""
+    def resume(self, step: int, meta: Mapping[str, Any]) -> None:
+        """The checkpoint of `step` has been loaded, whose manifest has this metadata."""
         self.done = step
         self.reported_step = step
-        self.best = best
+        self.best = best.in_meta(meta) if self.job.run.keep_best else None
+        self.watch.restore(step, meta)
+
+    def meta_at(self, step: int) -> dict[str, Any]:
+        """The metadata for the manifest of the checkpoint of `step`."""
+        is_finished = is_last_step(self.job, step, self.best) or self.lifecycle.budget_exhausted
+        finished_at = step if is_finished and not self.watch.is_alarmed else None
+        return best.as_meta(self.best) | soundness.as_meta(self.watch.history, finished_at=finished_at)
 
     def record_start(self) -> None:
         """This worker's first epoch has begun."""

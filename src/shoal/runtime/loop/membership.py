@@ -10,12 +10,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from typing import Any
 
+from shoal.core.decisions import as_object, decide_at_leader, validated
 from shoal.core.plan import Plan
-from shoal.core.world import Members, Peer, Work, World
+from shoal.core.state import soundness
+from shoal.core.state.soundness import Verdict
+from shoal.core.world import Members, Peer, Tag, Work, World
+from shoal.data import Leases
 from shoal.errors import PeerError
 from shoal.job import Job
 from shoal.runtime.loop.checkpointing import OnSaved, Saver
+from shoal.runtime.loop.divergence import after_alarm
 from shoal.runtime.loop.epoch import Epoch, RunOptions
 from shoal.runtime.loop.history import History
 from shoal.runtime.loop.lifecycle import Phase
@@ -26,6 +32,7 @@ from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.handshake import agree
 from shoal.runtime.step.setup import Executor, ModelPart, Parts, hello
 
+VERDICT = "stop-verdict"
 LOAD = Work("load", lane="to_device", slow=True)
 
 
@@ -62,6 +69,10 @@ class Membership(ABC):
 
     async def postpones_end(self) -> bool:
         """Called after the last step. Whether the members have changed, so that the run ends in a further epoch."""
+        return False
+
+    async def goes_back(self) -> bool:
+        """Called after the last step or a stop. Whether the workers have decided to return to a sound checkpoint."""
         return False
 
     def dropped(self) -> None:  # noqa: B027 - optional
@@ -165,7 +176,7 @@ class Fixed(Membership):
             step = await agree(world, hello(plan, parts, reader.offers() if reader else []))
             if step is not None and reader is not None:
                 await world.run(partial(reader.load, step), LOAD)
-                self._history.resume(step, reader.best_at(step))
+                self._history.resume(step, reader.meta_at(step))
                 self._history.record_save(step)
                 world.event("resume", step=step)
                 fields = {"notes": notes} if (notes := reader.notes(step)) else {}
@@ -178,7 +189,27 @@ class Fixed(Membership):
         return Saver(epoch.world, self._job, epoch.parts, folder.checkpoints, on_saved)
 
     def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping:
-        return agreed_stopping(self._job, self._run_options, epoch, before, self._run_options.should_stop)
+        return agreed_stopping(self._job, self._run_options, epoch, before, self._stops_all)
+
+    def _stops_all(self) -> bool:
+        return self._run_options.should_stop() or self._history.watch.is_alarmed
+
+    async def goes_back(self) -> bool:
+        world = self._world
+        watch = self._history.watch
+        if not world.numeric:
+            return False
+        tag = Tag(VERDICT, self._history.done)
+
+        def decide(sent: list[dict[str, Any]]) -> dict[str, Any]:
+            verdicts = {peer: validated(peer, tag, Verdict, raw) for peer, raw in zip(world.peers, sent, strict=True)}
+            history = after_alarm(verdicts, Leases, is_elastic=False)
+            return {} if history is None else soundness.as_meta(history)
+
+        own = as_object(watch.verdict(self._history.done))
+        decision = await decide_at_leader(world, world.peers, tag, own, decide, patient=True, counted=False)
+        watch.pending = soundness.in_meta(decision)
+        return watch.pending is not None
 
     def leader(self) -> tuple[Peer | None, str]:
         return self._world.members.leader, ""

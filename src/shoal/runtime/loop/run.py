@@ -31,6 +31,7 @@ from shoal.runtime.loop.log_exchange import exchange_results, receive_logs, send
 from shoal.runtime.loop.membership import Membership
 from shoal.runtime.loop.report_fields import DoneFields, MembersFields, WaitingFields
 from shoal.runtime.loop.reporting import Outcome, Report
+from shoal.runtime.loop.returns import GoingBack
 from shoal.runtime.loop.served_model import served_model
 from shoal.runtime.loop.shard_wait import ShardWait
 from shoal.runtime.loop.step_reports import start_fields
@@ -71,7 +72,11 @@ class Run:
         """The result of `Phase.REPORTING`."""
 
     async def run(self) -> Outcome:
-        """From loading the model to the last checkpoint."""
+        """From loading the model to the last checkpoint.
+
+        Raises:
+            GoingBack: the workers return to a sound checkpoint.
+        """
         await self._membership.prepare()
         try:
             outcome = await (self._run_elastic() if self._world.open else self._run_fixed())
@@ -299,6 +304,10 @@ class Run:
                     await training.finish_updates()
                     await self._chat.answer_all(training.parts.trainer.pipeline, history.done)
             await training.advance()
+        if await self._membership.goes_back():
+            await training.pause()
+            await training.release()
+            raise GoingBack
         if history.is_complete and await self._membership.postpones_end():
             await training.pause(save=training.epoch.saves_on_change)
             return await self._leave_epoch()
@@ -387,7 +396,8 @@ class Run:
         if previous is None:
             self._history.record_start()
             world.event("start", step=done)
-            training.tell(Report(kind="start", fields=start_fields(self._job, epoch, done)))
+            if not self._history.watch.has_returned:
+                training.tell(Report(kind="start", fields=start_fields(self._job, epoch, done)))
             return
         fields: MembersFields = {"step": done, "peers": list(world.peers), **epoch.fields}
         if world.open:  # only an elastic run tells its user
@@ -399,6 +409,8 @@ class Run:
     async def _report_departure(self) -> Outcome:
         """Finish after leaving the run. A replica saves if it holds the whole model or was the last."""
         training = self._training
+        if self._history.watch.pending is not None:
+            raise GoingBack
         if training is None or not self._world.open or not training.epoch.keeps_parts:
             return await self._report_outcome()
         holds_whole_model = training.parts.trainer.holds_whole_model

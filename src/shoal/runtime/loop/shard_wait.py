@@ -47,7 +47,8 @@ class ShardWait:
         index = windows.index
         job = self._training.job
         t = self._training.history.done
-        span = job.run.seed, t * job.batch.size, (t + 1) * job.batch.size
+        start = (t + self._training.history.watch.returns.offset) * job.batch.size
+        span = job.run.seed, start, start + job.batch.size
         new = {*map(index.block_of, windows.ids_at(*span))} - self._blocks
         self._blocks = (self._blocks | new) & {*index.blocks_between(*span)}
         shards = [shard for block in sorted(new) for shard in index.blocks[block].shards]

@@ -11,6 +11,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.loop.contributions import contribution, contribution_fields, workload
 from shoal.runtime.loop.cross_check import bounded_mean, has_majority
+from shoal.runtime.loop.divergence import Losses
 from shoal.runtime.loop.epoch import Epoch, RunOptions
 from shoal.runtime.loop.history import History
 from shoal.runtime.loop.report_fields import RefusedFields, StartFields, StepFields
@@ -73,11 +74,15 @@ class StepReporter:
         if world.open:  # elastic members may be steps apart, so each measures its own throughput
             values.append(tally.weight / tally.seconds if tally.seconds > 0 else 0.0)
             values += contribution(tally)
+        first = self._history.interval.first_step
+        watched = [first.loss, first.weight, float(parts.gate.failed_steps)]
         counter = pipeline.trained
         predictions = counter.take()
 
         def report_sums(rows: list[list[float]]) -> None:
             self._history.interval.confirm()
+            self._judge(done, parts, [Losses(*row[:2], *row[-len(watched) :]) for row in rows])
+            rows = [row[: -len(watched)] for row in rows]
             sums = [sum(column) for column in zip(*rows, strict=True)]
             loss, weight, sent, received, *rate = sums[: len(values)]
             seconds = world.now() - began
@@ -112,9 +117,15 @@ class StepReporter:
                 fields["local_received_bytes"] = int(sum(row[3] for row in local_rows))
             self._tell(Report(kind="step", fields=fields).with_fields(counter.fields(sums[len(values) :])))
 
-        self._meter.gather("metric", done, [*values, *predictions], report_sums, spares=self._spares)
+        self._meter.gather("metric", done, [*values, *predictions, *watched], report_sums, spares=self._spares)
         self._spares = self._epoch.plan.idle
         self._refuse_unfrozen(done)
+
+    def _judge(self, done: int, parts: Parts, rows: list[Losses]) -> None:
+        if parts.loaded is not None:
+            is_judged = not parts.loaded.task.objective
+            watch = self._history.watch
+            watch.observe_losses(done, rows, self._history.job, is_judged=is_judged, is_elastic=self._world.open)
 
     def warn_refused(self, done: int, parts: Parts) -> None:
         """Warn once about each peer whose contributions this worker has excluded from a mean."""

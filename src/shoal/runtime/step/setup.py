@@ -20,6 +20,7 @@ from shoal.core.own_models.reference import refuse_other_model
 from shoal.core.plan import BlockSpec, Plan, ReferencePass, Sync
 from shoal.core.private import own_corpus
 from shoal.core.state import Block, Gate, make_blocks
+from shoal.core.state.soundness import Returns
 from shoal.core.world import Owners, Peer, World
 from shoal.data.shards.corpus import BlockWindows
 from shoal.errors import UserError
@@ -89,6 +90,7 @@ class Executor:
         transfer_world: makes the view of the world through which activations and gradients are sent.
         note: shows the user a line; it may be called from a computation.
         reference: that of the run's first plan.
+        returns: the run's returns to checkpoints, which decide on the rate and the samples.
         bend: that of the learning rate's schedule.
     """
 
@@ -99,6 +101,7 @@ class Executor:
     transfer_world: Callable[[World, Job, Plan], World]
     note: Callable[[str], None] = field(default=lambda text: None, kw_only=True)
     reference: ReferencePass | None = field(default=None, kw_only=True)
+    returns: Returns = field(default_factory=Returns, kw_only=True)
     bend: Bend | None = field(default=None, kw_only=True)
 
     def assemble(
@@ -146,8 +149,10 @@ class Executor:
         pipeline = self._pipeline(
             transfers, before, blocks=blocks, loaded=local.loaded, captured=local.captured, offload=local.offload
         )
-        rate = optim.learning_rate(**dict(job.schedule), base=job.optimizer.lr, steps=job.run.steps, bend=self.bend)
+        base = job.optimizer.lr * self.returns.rate
+        rate = optim.learning_rate(**dict(job.schedule), base=base, steps=job.run.steps, bend=self.bend)
         trainer = self._trainer(pipeline, local, before, blocks=blocks, mixing=mixing, gate=gate, rate=rate)
+        trainer.pass_over(self.returns.offset)
         trainer.hooks = self.step_hooks(trainer)
         return Parts(
             loaded=local.loaded,

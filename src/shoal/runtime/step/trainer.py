@@ -125,7 +125,13 @@ class Trainer:
         """Which samples each worker takes."""
         self.skipped_steps: tuple[Span, ...] = ()
         """Ranges of steps that this worker has skipped."""
+        self._offset = 0
         self._suit_optimizers()
+
+    def pass_over(self, steps: int) -> None:
+        """In a fixed order of samples, take those that come so many `steps` later."""
+        self._offset = steps
+        self.drawn = replace(self.drawn, leases=Leases(steps * self.pipeline.job.batch.size))
 
     # --------------------------------------------------------------------------------------------------------- a step
 
@@ -263,7 +269,8 @@ class Trainer:
         if share and self.divides_by_cost:
             return self._part_by_cost(t, name)
         # Under federation each worker has its own data.
-        spans = [(t * share, (t + 1) * share)] if job.data.private else self.drawn.spans(t, name)
+        start = (t + self._offset) * share
+        spans = [(start, start + share)] if job.data.private else self.drawn.spans(t, name)
         return samples_at(loaded.corpus.train, job.run.seed, spans)
 
     @property

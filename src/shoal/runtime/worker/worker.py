@@ -7,6 +7,7 @@ them only as `Membership`, `Executor`, `LoopHook` and `StepHook`.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any
@@ -15,7 +16,8 @@ from shoal.cluster import Cluster
 from shoal.core.link_codecs import lossy_activation_codecs
 from shoal.core.plan import Plan, ReferencePass
 from shoal.core.privacy.noise import Budget
-from shoal.core.world import Peer, World
+from shoal.core.state.soundness import Returns
+from shoal.core.world import Peer, Work, World
 from shoal.job import Job
 from shoal.mixing import traits_of
 from shoal.mixing.federated import Federated
@@ -24,6 +26,7 @@ from shoal.planners.sync import has_common_count
 from shoal.runtime.elastic.controller import Controller
 from shoal.runtime.elastic.keeping import ResultKeeper
 from shoal.runtime.elastic.known_links import KnownLinks
+from shoal.runtime.elastic.last_holder import LastHolder
 from shoal.runtime.elastic.layout import MemberContext, is_pooled
 from shoal.runtime.elastic.monitor import Monitor
 from shoal.runtime.elastic.notices import Notices
@@ -51,12 +54,14 @@ from shoal.runtime.hooks.omnilearn import AdaptiveShares
 from shoal.runtime.hooks.task_batches import TaskBatches
 from shoal.runtime.hooks.transfer_order import with_transfer_order
 from shoal.runtime.hooks.windows import WindowedExecutor
+from shoal.runtime.loop.divergence import SoundnessWatch, return_text
 from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
 from shoal.runtime.loop.history import History
 from shoal.runtime.loop.lifecycle import Phase
 from shoal.runtime.loop.membership import Fixed, Membership
 from shoal.runtime.loop.reporting import Outcome, Report
+from shoal.runtime.loop.returns import GoingBack, remove_undone
 from shoal.runtime.loop.run import Run
 from shoal.runtime.loop.weights import LocalWeights, Weights
 from shoal.runtime.rollouts.groups import Rollouts
@@ -69,6 +74,8 @@ from shoal.runtime.scripts.script_trainer import ScriptExecutor
 from shoal.runtime.step.setup import Executor, Parts, mixing_options
 from shoal.runtime.step.trainer import StepHook, Trainer
 from shoal.utils import registry
+
+UNLOAD = Work("unload", slow=True)
 
 
 async def work(
@@ -109,7 +116,9 @@ async def work(
     Timing mode simulates only the training steps, without evaluation, checkpoints or loss reports.
     """
     given = RunOptions(executor=select_executor, weights=weights or LocalWeights(), **options)
-    history = History(world, job, first_revision(job, given))
+    history = History(
+        world, job, first_revision(job, given), SoundnessWatch(given.folder, can_return=not is_shared(job))
+    )
 
     def is_stopped() -> bool:
         has_finished = history.lifecycle.phase in (Phase.SERVING, Phase.STAYING)
@@ -135,6 +144,47 @@ async def _take_part(
     local_workers = run_options.local_workers
     machine = _workers_of_machine(world.me, run_options.cluster) if local_workers is None else local_workers
     links = KnownLinks(world, machine, measures=pooled or (is_adaptive(job) and plan.experts is None))
+    open_budget = cache(partial(Budget, ledger=run_options.ledger))  # no return refunds it
+    hooks = partial(_loop_hooks, open_budget=open_budget)
+    if run_options.folder is not None and history.watch.returns.targets:
+        await world.run(partial(remove_undone, run_options.folder, history.watch.returns), UNLOAD)
+    while True:
+        history.attendance.go_back(history.watch.returns.start, len(history.watch.returns.targets))
+        with suppress(GoingBack):
+            return await _run_with(world, job, plan, script, run_options, history, links=links, hooks=hooks)
+        await _go_back(world, plan, run_options, history)
+        run_options = replace(run_options, resume=True)
+
+
+async def _go_back(world: World, plan: Plan, run_options: RunOptions, history: History) -> None:
+    """Drop the model and the checkpoints that a return has undone, and announce it.
+
+    Raises:
+        Diverged: the run gives up.
+    """
+    watch = history.watch
+    await world.run(partial(watch.go_back, history.job, plan), UNLOAD)
+    await world.run(run_options.on_rest, UNLOAD)
+    decided = watch.returns
+    fields = {"to": decided.start, "reason": decided.reason, "rate": decided.rate, "number": len(decided.targets)}
+    world.event("returned", step=max(history.done, decided.reached), **fields)
+    if world.open or world.me == world.members.leader:
+        run_options.tell(Report(kind="note", fields={"step": history.done, "text": return_text(decided)}))
+    history.record_return()
+
+
+async def _run_with(
+    world: World,
+    job: Job,
+    plan: Plan,
+    script: Script | None,
+    run_options: RunOptions,
+    history: History,
+    *,
+    links: KnownLinks,
+    hooks: Callable[[Training], list[LoopHook]],
+) -> Outcome:
+    """`_run`, with the executors and the supervision that `job` needs."""
     monitor = Monitor(world, links, history.job.run.steps)
     float16 = own_float16.Float16State(run_options.tell)
     scoring = Scoring(world, job, lambda: history.code_owners) if job.grpo.rewards and world.numeric else None
@@ -146,13 +196,14 @@ async def _take_part(
         script=script,
         reference=plan.reference,
         bend=lambda: history.revision.bend,
+        returns=lambda: history.watch.returns,
         note=lambda text: run_options.tell(Report(kind="note", fields={"step": history.done, "text": text})),
     )
     run_options = replace(run_options, executor=executor)
     if scoring is None:
-        return await _run(world, plan, run_options, history, monitor, script)
+        return await _run(world, plan, run_options, history, monitor, hooks, script)
     supervision = Supervision(job, scoring, run_options)
-    return await supervision.outcome_of(_run(world, plan, supervision.run_options, history, monitor))
+    return await supervision.outcome_of(_run(world, plan, supervision.run_options, history, monitor, hooks))
 
 
 async def _run(
@@ -161,11 +212,14 @@ async def _run(
     run_options: RunOptions,
     history: History,
     monitor: Monitor,
+    hooks: Callable[[Training], list[LoopHook]],
     script: Script | None = None,
 ) -> Outcome:
     job = history.job
     membership: Membership = Fixed(world, job, plan, run_options, history)
     if world.open:
+        last_holder = LastHolder(world, run_options, history, monitor.renew)
+        run_options = replace(run_options, should_stop=last_holder.should_stop)
         shards = run_options.shards
         member = MemberContext(
             world=world,
@@ -174,6 +228,7 @@ async def _run(
             history=history,
             monitor=monitor,
             notices=Notices(world),
+            last_holder=last_holder,
             supply=None if shards is None else Supply(world, job, run_options, shards, monitor),
         )
         replicas = ReplicaLayout if plan.experts is None else ExpertReplicas
@@ -181,8 +236,6 @@ async def _run(
             replicas = partial(ScriptLayout, script=script)
         layout = StageLayout(member) if is_pooled(job) else replicas(member)
         membership = Controller[Any, Any](member, layout)
-    open_budget = cache(partial(Budget, ledger=run_options.ledger))
-    hooks = partial(_loop_hooks, open_budget=open_budget)
     return await Run(world, run_options, history, membership, hooks).run()
 
 
@@ -209,6 +262,7 @@ def select_executor(
     script: Script | None = None,
     reference: ReferencePass | None = None,
     bend: Callable[[], Bend | None] = lambda: None,
+    returns: Callable[[], Returns] = Returns,
     note: Callable[[str], None] = lambda text: None,
 ) -> Executor:
     """The executor of `plan`, with the job's step hooks. `monitor`, `float16` and `script` are those of a member of an
@@ -234,7 +288,15 @@ def select_executor(
         executor_class = Executor
     step_hooks = partial(_step_hooks, monitor=monitor, scoring=scoring)
     return executor_class(
-        world, job, plan, step_hooks, with_transfer_order, note=note, reference=reference, bend=bend()
+        world,
+        job,
+        plan,
+        step_hooks,
+        with_transfer_order,
+        note=note,
+        reference=reference,
+        bend=bend(),
+        returns=returns(),
     )
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from shoal.core.plan import Plan
 from shoal.core.world import Peer, Work, World
-from shoal.data import Drawn
+from shoal.data import Drawn, Leases
 from shoal.errors import BadMessage, Late, NotAdmitted, PeerError, UserError
 from shoal.job import Job
 from shoal.mixing import Setting, traits_of, unfit
@@ -29,7 +29,8 @@ from shoal.runtime.elastic.replicas.fault_watch import FaultWatch
 from shoal.runtime.elastic.replicas.final_model import rival_holders
 from shoal.runtime.elastic.replicas.forecast import ReplicaForecast
 from shoal.runtime.elastic.replicas.lineage import KEY, Lineage, abridged, completed
-from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, must_repeat
+from shoal.runtime.elastic.replicas.lost_steps import LostSteps
+from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, must_repeat, plan_recovery
 from shoal.runtime.elastic.replicas.recovery import Recovery, Transition
 from shoal.runtime.elastic.replicas.replica_transfer import state_digest
 from shoal.runtime.elastic.replicas.rules import ReplicaRules, states_of, superseded
@@ -45,7 +46,7 @@ from shoal.runtime.loop.lifecycle import FinalModelShared, Signal
 from shoal.runtime.loop.membership import LOAD, agreed_stopping, preloaded
 from shoal.runtime.loop.replanning import remaining
 from shoal.runtime.loop.report_fields import EpochFields
-from shoal.runtime.loop.reporting import Outcome
+from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.handshake import refuse_mismatch
 from shoal.runtime.step.setup import Executor, Parts
@@ -76,15 +77,17 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         self._monitor = member.monitor
         self._adaptive = is_adaptive(member.job) and self.tunes
         self._lineage = Lineage(member.world, member.job, member.plan)
-        self._recovery = Recovery(member, self._lineage, adaptive=self._adaptive)
+        self._recovery = Recovery(member, self._lineage, adaptive=self._adaptive, save=self._save_alone)
+        self._lost_steps = LostSteps(member)
         self._faults = FaultWatch(member)
         self._rules = ReplicaRules(member.job, member.plan, member.run_options.shared_code, tunes=self.tunes)
         self.rules = self._rules
         self.meeting_world = self._recovery.world
         self._training_world = self._recovery.world
         """The `meeting_world` without the members that take no steps."""
-        self._is_joiner = not member.world.founder
-        """Whether this worker joins a run that already exists."""
+        watch = member.history.watch
+        self._is_joiner = not (member.world.founder or (watch.has_returned and not watch.returns.start))
+        """Whether this worker joins a run that already exists, and that has not gone back to step 0."""
         self._restored = False
         self._finished_with: tuple[Peer, ...] = ()
         self._is_left_out = False
@@ -99,7 +102,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         reader = self._saver(world, parts, lambda *_: None) if self._run_options.resume else None
         if reader is not None and (restored := await world.run(partial(reader.load_alone, KEY), LOAD)):
             step, meta = restored
-            self._history.resume(step, reader.best_at(step))
+            self._history.resume(step, reader.meta_at(step))
             self._resume(parts, meta)
             world.event("resume", step=step)
         if measures and self.tunes:
@@ -120,7 +123,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
     def _resume(self, parts: Parts, meta: Mapping[str, Any]) -> None:
         """Restore the result of `_shard_meta`."""
         history = self._history
-        self._lineage.resume(self._participant(parts), history.done, meta)
+        self._lineage.resume(self._participant(parts), history.done, meta, offset=history.watch.returns.offset)
         history.attendance.restore(meta)
         if self._run_options.local_workers is not None and self._participant(parts).holds_whole_model:
             serves_exhausted = (self._run_options.serve or self._run_options.is_kept) and bool(meta.get("exhausted"))
@@ -142,6 +145,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
             await self._measure(participant, waiting=len(self._world.peers) - 1)
         initial = await self._initial_digest(participant)
         self._lineage.update_durations()
+        self._lost_steps.record_step(self._history.done, [self._world.me])
         state = self._lineage.report(participant, self._history.done)
         compute = participant.compute(self._monitor.speed)
         compute = replace(compute, machine=self._monitor.links.machine, byte_s=self._run_options.byte_s)
@@ -154,7 +158,9 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
             restored=self._restored,
             settled={*self._world.peers} <= {*self._finished_with},
         )
-        held = abridged(self._recovery.completed(replace(state, initial=initial, is_host=common.wishes.is_host)))
+        skipped = self._history.watch.returns.skipped
+        state = replace(state, initial=initial, is_host=common.wishes.is_host, skipped=skipped)
+        held = abridged(self._recovery.completed(state))
         return replace(common, held=held, compute=compute, progress=progress, faults=self._faults.report(participant))
 
     async def _initial_digest(self, participant: Participant) -> str:
@@ -174,6 +180,9 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
     def rival_holders(self, reports: Reports[MemberState]) -> list[Peer]:
         return [peer for peer in final_holders(reports) if reports[peer].faults.has_strayed] or rival_holders(reports)
 
+    def drawn_samples(self, reports: Reports[MemberState]) -> Leases:
+        return plan_recovery(_held(reports), ()).leases
+
     def vetted(self, reports: Reports[MemberState]) -> Reports[MemberState]:
         return vetted(reports)
 
@@ -185,6 +194,9 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         return {peer: replace(report, held=states[peer]) for peer, report in reports.items()}
 
     # --------------------------------------------------------------------------------------------------------- moving
+
+    def reviewed(self, reports: Reports[MemberState], decision: Decision[Assignment]) -> Decision[Assignment]:
+        return self._lost_steps.reviewed(reports, decision)
 
     async def move(
         self, last: Parts | None, reports: Reports[MemberState], decision: Decision[Assignment], decider: Peer
@@ -201,6 +213,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
                 raise NotAdmitted
         await self._faults.decided(participant, reports)
         await self._compare_jobs(participant, states_of(reports), is_trained=bool(transition.plan.lines))
+        self._lost_steps.begin(decision, transition.plan.discarded)
         if lacking := superseded(reports):
             self._prepare_handover(participant, is_superseded=world.me in lacking)
         tuner = settled(self._rules.tuner(reports), assignment)
@@ -251,7 +264,9 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
             raise BadMessage(decider, decision.step, "decision: it needs weights that a member lacks")
         continuing = {peer: states[peer] for peer in assignment.continuing}
         links = {peer: report.links for peer, report in reports.items()}
-        plan = recovery_of(assignment, continuing, [block.nbytes for block in participant.blocks], links)
+        plan = recovery_of(
+            assignment, continuing, [block.nbytes for block in participant.blocks], links, _held(reports)
+        )
         return Transition(step=decision.step, assignment=assignment, states=continuing, links=links, plan=plan)
 
     def _prepare_handover(self, participant: Participant, *, is_superseded: bool) -> None:
@@ -365,6 +380,7 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
 
     def _stand_by(self, step: int) -> None:
         self._faults.begin(None)
+        self._member.last_holder.record_roles()
         self._is_joiner = self._is_joiner or (self._lineage.is_new and not self._run_options.is_host)
         self._world.event("standby", step=step)
         self._member.show_wait("on standby", step)
@@ -374,7 +390,10 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
 
     async def follow(self, last: Parts | None, notice: LeaderNotice) -> None:
         monitor = self._monitor
+        if notice.step is not None:
+            self._lost_steps.record_step(notice.step)
         if notice.report is not None and (fields := notice.report.step_fields) is not None:
+            self._lost_steps.record_step(fields["step"])
             if monitor.wants_probe:
                 monitor.probed(await self._participant(last).measure_again(monitor.speed))
             monitor.judge_own_speed(fields["step"])  # a probe may have come too early in the epoch to act on
@@ -391,12 +410,28 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         finally:
             self._recovery.stop()
 
+    def poll(self) -> None:
+        self._lost_steps.poll()
+
+    def reported(self, report: Report) -> None:
+        if (fields := report.step_fields) is not None:
+            self._lost_steps.record_step(fields["step"])
+
     async def before_step(self) -> None:
         self._faults.before_step()
         await self._recovery.before_step(self._history.done)
 
     def saver(self, epoch: Epoch, on_saved: OnSaved) -> Saver | None:
         return self._saver(epoch.world, epoch.parts, on_saved)
+
+    async def _save_alone(self, participant: Participant) -> None:
+        """Write a checkpoint between two epochs, unless the model is still that of the last one."""
+        history = self._history
+        on_saved = partial(history.record_checkpoint, tell=self._member.tell)
+        if history.done > history.first and (saver := self._saver(self._world, participant.parts, on_saved)):
+            saver.go_solo()
+            await saver.save(history.done, history.meta_at(history.done))
+            await saver.flush()
 
     def _saver(self, world: World, parts: Parts, on_saved: OnSaved) -> Saver | None:
         folder = self._run_options.folder

@@ -189,12 +189,13 @@ class Lineage:
         values = asdict(replace(self.report(participant, done), durations=self._durations()))
         return {KEY: {field.name: values[field.name] for field in fields(LineageRecord)}}
 
-    def resume(self, participant: Participant, done: int, meta: Mapping[str, Any]) -> None:
-        """Restore the result of `shard_meta`. A fixed-membership checkpoint has none; all its samples count as done."""
+    def resume(self, participant: Participant, done: int, meta: Mapping[str, Any], *, offset: int = 0) -> None:
+        """Restore the result of `shard_meta`. A fixed-membership checkpoint has none; all its samples count as done,
+        with those of the `offset` steps that it has passed over."""
         if KEY not in meta:
             size = self._job.batch.size
             shares = {self._world.me: size}
-            participant.draw(Drawn(leases=Leases(done * size), since=done, shares=((done, shares),)), {})
+            participant.draw(Drawn(leases=Leases((done + offset) * size), since=done, shares=((done, shares),)), {})
             self.state = MemberState(line=RESUMED, lines={RESUMED: 0}, trunk=RESUMED)
             return
         record = _RECORDS.validate_python(meta[KEY])

@@ -11,8 +11,9 @@ has changed: the gradients are discarded, and the step's samples are drawn again
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 
@@ -22,19 +23,19 @@ from shoal.mixing import mixing_of
 from shoal.runtime.elastic.layout import MemberContext
 from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.agreed_weights import begin_agreed_weights, return_to_common_round
-from shoal.runtime.elastic.replicas.assignment import Assignment
+from shoal.runtime.elastic.replicas.assignment import CATCH_UP_SHARE, Assignment
 from shoal.runtime.elastic.replicas.bases import repair_steps
 from shoal.runtime.elastic.replicas.catch_up import CatchUp
 from shoal.runtime.elastic.replicas.final_model import FinalModel
 from shoal.runtime.elastic.replicas.lineage import Lineage
 from shoal.runtime.elastic.replicas.member_state import MemberState, RecoveryPlan
 from shoal.runtime.elastic.replicas.pending_transfers import PendingTransfers
-from shoal.runtime.elastic.replicas.replica_transfer import ReplicaTransfer
+from shoal.runtime.elastic.replicas.replica_transfer import STATE_VECTORS, ReplicaTransfer
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
-from shoal.runtime.elastic.reports import MemberLinks
+from shoal.runtime.elastic.reports import UNMEASURED_LINK, MemberLinks
 from shoal.runtime.elastic.transfers import quickest
 from shoal.runtime.hooks.lora_phases import phases_of
-from shoal.runtime.step.state_transfer import ProgressText
+from shoal.runtime.step.state_transfer import ProgressText, TransferProgress
 
 WHERE = "where"
 BEGINS = "begins"
@@ -70,15 +71,41 @@ class Transition:
         lag = self.step - admission.base_step if admission.promoted else max(each.lag for each in self.states.values())
         return self.step + repair_steps(lag, choice.period) + choice.overlap if choice.period and lag > 0 else 0
 
+    def handover_s(self, sizes: Sequence[int]) -> tuple[float, float]:
+        """The expected time until a member without the model has weights, and then until it has what those lack.
+        `sizes` are the bytes of the buckets."""
+        admission = self.assignment.admission
+        choice = self.assignment.choice
+        step_s = choice.step_s / choice.stride
+        moving_s = sum(
+            STATE_VECTORS * sizes[move.block] / self.links[sender].near.get(move.to, UNMEASURED_LINK)[1]
+            for move in self.plan.transfers
+            for sender in move.senders
+            if move.block is not None and sender != move.to
+        )
+        if moving_s or admission.promoted or not admission.catching_up:
+            return moving_s, step_s * max(0, self.repaired_at - self.step)
+        age = self.step - admission.snapshot_step if admission.receivers else 0
+        sending_s = admission.receiving_s / (1 - CATCH_UP_SHARE if choice.period else 1)
+        sending_s += step_s * ((admission.retry_at or self.step) - self.step)
+        return sending_s, step_s * repair_steps(age + sending_s / step_s, admission.period)
+
 
 class Recovery:
     """Carries out one member's part of each epoch's `Transition`.
 
     Args:
         adaptive: the run chooses its own synchronisation.
+        save: writes a checkpoint without the other members.
     """
 
-    def __init__(self, member: MemberContext, lineage: Lineage, *, adaptive: bool) -> None:
+    def __init__(
+        self, member: MemberContext, lineage: Lineage, *, adaptive: bool, save: Callable[[Participant], Awaitable[None]]
+    ) -> None:
+        self._save = save
+        self._last_holder = member.last_holder
+        self._transition: Transition | None = None
+        """That of this epoch, until all members that take steps have the whole model."""
         self._member = member
         self._world = member.world
         self._lineage = lineage
@@ -139,6 +166,8 @@ class Recovery:
         catch_up = self._catch_up
         self._step = transition.step
         self._retry_at = admission.retry_at
+        self._record_holders(participant, transition)
+        await self._last_holder.save_if_owed(partial(self._save, participant))
         await catch_up.keep_agreed(participant, admission, assignment.continuing)
         await return_to_common_round(world, participant, assignment)
         begins_deltas = assignment.version is None or bool(admission.promoted)
@@ -148,7 +177,8 @@ class Recovery:
             await self._final_model.hand_over(
                 world, participant, receivers, transition.links, self.progress("the model")
             )
-        await self._transfer(world, participant, transition)
+        async with self._last_holder.sending(partial(self._save, participant)):
+            await self._transfer(world, participant, transition)
         for block in participant.blocks:
             if assignment.version is None if self._adaptive else mixing_of(participant.mixing, block).traits.forgets:
                 block.mixing_state.clear()
@@ -158,6 +188,19 @@ class Recovery:
                 world, participant, transition.states, base, is_promoted=world.me in admission.promoted
             )
         await catch_up.begin(participant, assignment, transition.links, transition.step)
+
+    def _record_holders(self, participant: Participant, transition: Transition) -> None:
+        """A member that was promoted holds the whole model only once the set-back is repaired."""
+        last_holder = self._last_holder
+        assignment = transition.assignment
+        holders = {*assignment.continuing} - {
+            move.to for move in transition.plan.transfers if move.to not in move.senders
+        }
+        if transition.repaired_at > transition.step:
+            holders = holders - {*last_holder.receivers} or holders
+        last_holder.record_roles(holders, {*assignment.choice.shares, *assignment.catching_up} - holders)
+        last_holder.expect(*transition.handover_s([block.nbytes for block in participant.blocks]))
+        self._transition = transition
 
     async def _transfer(self, world: World, participant: Participant, transition: Transition) -> None:
         mixing = participant.mixing
@@ -169,10 +212,18 @@ class Recovery:
         monitor = self._member.monitor
         can_measure = monitor.links.measures and not self._world.members.bypassed
         has_choice = self._adaptive and transition.assignment.steps > 0
+        show = self.progress("the model")
+        began = self._world.now()
+
+        def follow(progress: TransferProgress) -> None:
+            show(progress)
+            if progress.done:
+                self._last_holder.expect((self._world.now() - began) * (progress.moves / progress.done - 1))
+
         self._receivers = await transfer.run(
             transition.plan.transfers,
             keep_training=keep_training and not self._adaptive,
-            on_progress=self.progress("the model"),
+            on_progress=follow,
             watch=monitor.transfers if can_measure and has_choice else None,
         )
         self._pending.add(self._receivers)
@@ -212,6 +263,10 @@ class Recovery:
             self._training_on = False
             await self._pending.wait()
         self._training_on = True
+        if self._transition is not None and t >= self._transition.repaired_at and not self._pending:
+            assignment = self._transition.assignment
+            self._last_holder.record_roles(assignment.choice.shares.keys(), assignment.catching_up)
+            self._transition = None
 
 
 def _sends_compactly(transition: Transition) -> bool:

@@ -110,7 +110,7 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
         self._replicator: Replicator | None = None
         self._confirmed = 0  # as in `StageState`
         self._move_s = 0.0
-        self._admitted = world.founder
+        self._admitted = world.founder or member.history.watch.has_returned
         self._timer = CheckpointTimer(member)
         self._best_model = BestModel(job, run_options)
 
@@ -281,7 +281,7 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
         history = self._history
         self._replicator = None
         if state is not None:
-            saved = await self._local.save_live(state, cluster_of(machines_of(reports)), history.best)
+            saved = await self._local.save_live(state, cluster_of(machines_of(reports)))
             if saved is not None:
                 self._record_checkpoint(state.step, saved)
             history.move_to(state.step)

@@ -10,7 +10,7 @@ from typing import Any
 
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
-from shoal.core.state.best import Best, as_meta, in_meta, latest
+from shoal.core.state.best import Best, in_meta, latest
 from shoal.core.world import Peer, World
 from shoal.runtime.elastic.stages import resharding
 from shoal.runtime.elastic.stages.replica_store import CheckpointStore
@@ -46,7 +46,7 @@ class LocalState:
         self._world = world
         self._history = history
         self._synchronous = synchronous
-        self._store = None if folder is None else CheckpointStore(folder, world.me, history.job)
+        self._store = None if folder is None else CheckpointStore(folder, world.me, history)
         self.parts: Parts | None = None
         """The loaded stages."""
         self.meta: Mapping[str, Any] = {}
@@ -61,6 +61,8 @@ class LocalState:
             await self._world.run(partial(self._store.open, resume=resume), DISK)
             for meta in self._store.metadata():
                 self._attendance.restore(meta)
+            if (newest := self._store.newest()) is not None:
+                self._history.watch.restore(newest.step, newest.meta)
 
     @property
     def confirmed(self) -> int:
@@ -139,7 +141,7 @@ class LocalState:
             on_wait=self._on_wait,
         )
 
-    async def save_live(self, state: ShardedState, cluster: Cluster, best: Best | None) -> Path | str | None:
+    async def save_live(self, state: ShardedState, cluster: Cluster) -> Path | str | None:
         """Checkpoint `state` if it exists only in memory. All members call this; returns as `Replicator.replicate`."""
         replicator = self.replicator(state.version, state.holders, cluster)
         if replicator is None or state.saved or not state.step:
@@ -147,7 +149,9 @@ class LocalState:
         own_report: dict[str, Any] = {}
         for shard in self.shards(state).values():
             write = partial(replicator.write, state.step, shard, {"job": self.meta["trained_by"]})
-            own_report = await self._world.run(write, DISK) | {"meta": {**self.meta, **as_meta(best)}}
+            own_report = await self._world.run(write, DISK) | {
+                "meta": {**self.meta, **self._history.meta_at(state.step)}
+            }
         return await replicator.replicate(state.step, own_report, stopped=True)
 
 

@@ -21,14 +21,14 @@ from typing import Any
 import torch
 from pydantic import TypeAdapter
 
-from shoal.core.state import checkpoint
+from shoal.core.state import checkpoint, rotation, soundness
 from shoal.core.state.checkpoint import Found, ShardInfo
 from shoal.core.world import Peer
-from shoal.job import Job
 from shoal.models import weight_files
 from shoal.runtime.elastic.contents import ContentPart, Download, Item
 from shoal.runtime.elastic.stages.resharding import Held, Shard, Version
 from shoal.runtime.loop.folder import RunFolder
+from shoal.runtime.loop.history import History
 from shoal.runtime.loop.resume_checks import refuse_other_job, trained_by
 
 CONFIRMED = "confirmed"
@@ -70,10 +70,11 @@ class ShardCopy(Download):
 class CheckpointStore:
     """The checkpoints that one member has on its disk."""
 
-    def __init__(self, folder: RunFolder, me: Peer, job: Job) -> None:
+    def __init__(self, folder: RunFolder, me: Peer, history: History) -> None:
         self.root = folder.replicas(me)
         self._published = folder.checkpoints
-        self._job = job
+        self._job = history.job
+        self._watch = history.watch
         self._spilled = self.root / "live" / "shard"
         self._checkpoints: dict[tuple[str, int], tuple[Found, Held]] = {}
         self._copies: dict[Peer, ShardCopy] = {}
@@ -111,6 +112,9 @@ class CheckpointStore:
         """The metadata of each checkpoint."""
         return [stored.meta for stored, _ in self._checkpoints.values()]
 
+    def newest(self) -> Found | None:
+        return max((stored for stored, _ in self._checkpoints.values()), key=lambda each: each.step, default=None)
+
     def find(self, version: Version, step: int) -> Found:
         """A checkpoint that is among those `held`."""
         return self._checkpoints[version.name, step][0]
@@ -136,10 +140,9 @@ class CheckpointStore:
             return stored.path
         public = self.published(step)
         _link(stored, public)
-        best_step = checkpoint.best_step(self._published)
-        for older in checkpoint.committed(self._published)[: -self._job.run.keep]:
-            if older != best_step:
-                checkpoint.withdraw(self._published, older)
+        stay = rotation.staying(self._published, self._job.run.keep, self._job.run.keep_older)
+        for older in {*checkpoint.committed(self._published)} - stay:
+            checkpoint.withdraw(self._published, older)
         return public
 
     def copy_of(self, info: ShardInfo, folder: Path) -> ShardCopy:
@@ -154,7 +157,7 @@ class CheckpointStore:
 
     def with_room[T](self, write: Callable[[], T]) -> T:
         """Call `write`; if the disk is full, again after deleting older checkpoints."""
-        return checkpoint.with_room(self._published, write)
+        return rotation.with_room(self._published, write, self._watch.history)
 
     def discard(self, version: Version, step: int) -> None:
         """Delete the files of a checkpoint that could not be stored."""
@@ -162,12 +165,18 @@ class CheckpointStore:
         shutil.rmtree(checkpoint.step_folder(self.root / version.name, step), ignore_errors=True)
 
     def confirm(self, version: Version, step: int) -> None:
-        """Mark a checkpoint as replicated, and delete the earlier ones."""
-        kept = self._checkpoints[version.name, step][0].path
+        """Mark a checkpoint as replicated, and delete the earlier ones but for the last sound one."""
+        stored = self._checkpoints[version.name, step][0]
+        kept = stored.path
         (kept / CONFIRMED).touch()
         self.confirmed = max(self.confirmed, step)
+        replicated = {key[1] for key, (found, _) in self._checkpoints.items() if (found.path / CONFIRMED).exists()}
+        history = soundness.in_meta(stored.meta)
+        sound = history and rotation.last_sound(replicated, history)
         self._checkpoints = {
-            key: entry for key, entry in self._checkpoints.items() if key[1] > step or entry[0].path == kept
+            key: entry
+            for key, entry in self._checkpoints.items()
+            if key[1] > step or key[1] == sound != step or entry[0].path == kept
         }
         remaining = {stored.path for stored, _ in self._checkpoints.values()}
         remaining |= {path for path in kept.parent.glob("step-*") if path.name > kept.name}  # yet to be replicated

@@ -393,14 +393,14 @@ class ReplicatingSaver(Saver):
         """The start times of the checkpoints that are pending."""
 
     async def save(
-        self, step: int, *, counted: bool = True, best: Best | None = None, model: nn.Module | None = None
+        self, step: int, progress: Mapping[str, Any], *, counted: bool = True, model: nn.Module | None = None
     ) -> None:
         most_pending = MOST_PENDING if self._replicator.version.rounds(step) else 1
         if len(self._began) >= most_pending or step in self._began:
             await self.flush()
         self._began[step] = self._world.now()
         await self._mixing.settle()
-        await super().save(step, counted=counted, best=best, model=model)
+        await super().save(step, progress, counted=counted, model=model)
         self._replicator.paced_steps.add(step)
 
     async def flush(self) -> None:
