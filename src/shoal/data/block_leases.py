@@ -31,6 +31,8 @@ class BlockOrder:
     seed: int
     batch: int
     steps: int
+    offset: int = 0
+    """The steps whose samples a run in fixed order has passed over."""
 
     @property
     def mixed_blocks(self) -> int:

@@ -16,7 +16,7 @@ from runtime.worker.test_own_trouble import A, B, C, members_of
 from runtime.worker.test_pooled_faults import plans_once
 from shoal.analysis.report import Progress, summarize
 from shoal.core import loading
-from shoal.core.state import best, checkpoint
+from shoal.core.state import best, checkpoint, rotation
 from shoal.core.world import World
 from shoal.errors import Notice
 from shoal.job import Job

@@ -35,7 +35,7 @@ class RunOptions:
         runs_shared_code: this member can.
         spare_bytes: the space that shards may take in a folder of the cache, beside the run's checkpoints.
         is_kept: this worker has finished the run before, and resumes only to hand the result over.
-        take_order: returns each request to change the settings once.
+        take_order: gives the latest request of this member's user to change the settings.
     """
 
     executor: Callable[[World, Job, Plan], Executor]

@@ -109,7 +109,9 @@ async def work(
     and stop. A member that finishes without them keeps the result for them for up to `keep_s`. It first drops its
     model, and calls `on_rest` to free that memory. The host does not look for a member of which `is_expelled` is
     true. `on_work` gets every member's FLOPs in the model whenever they change. The members adopt the newest
-    `revision` of the settings, by default that in `folder`, and `take_order` gives a host's requests to change them.
+    `revision` of the settings, by default that in `folder`, and `take_order` gives an organiser's changes to them.
+
+    After a spike of the loss, or once the gradients are no longer finite, all peers return to a sound checkpoint.
 
     The job of a shared script has its steps computed through `channel`, by default by the script that has started it.
 

@@ -74,7 +74,8 @@ def leased(
 
 def in_fixed_order(order: BlockOrder, step: int, reader: Peer) -> Drawn:
     """The samples of a pool from `step` on, all of which `reader` needs."""
-    return Drawn(leases=Leases(step * order.batch), since=step, shares=((step, {reader: order.batch}),))
+    leases = Leases((step + order.offset) * order.batch)
+    return Drawn(leases=leases, since=step, shares=((step, {reader: order.batch}),))
 
 
 def shortage(drawn: Drawn, order: BlockOrder, reports: Reports[Any], waiting: Collection[Peer]) -> str:
