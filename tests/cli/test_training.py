@@ -17,7 +17,7 @@ pytestmark = pytest.mark.system
 Shoal = Callable[..., Any]
 
 FILES = [".gitignore", "checkpoints", "cluster.toml", "events", "given.toml", "inputs", "job.toml", "metrics.jsonl"]
-FILES += ["plan.json", "spans", "summary.json", "timeline.json"]
+FILES += ["plan.json", "reports.jsonl", "spans", "summary.json", "timeline.json"]
 BROKEN_LOSS = """
 import torch
 def loss(model, batch):

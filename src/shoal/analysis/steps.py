@@ -12,7 +12,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from shoal.core.world import Peer
 from shoal.job import Job
@@ -24,9 +24,6 @@ WARMUP = 3
 
 MEMBERSHIP = ("epoch", "synchronisation", "members")
 """Events that a worker logs when the membership changes, before the step that they name."""
-
-_METRICS = ""
-"""The pseudo-worker whose rows come from ``metrics.jsonl``."""
 
 
 class Row(NamedTuple):
@@ -72,18 +69,6 @@ class StepTable:
                 self._interrupted.add(step)
         for step in changed:
             self._aggregate(step)
-
-    def add_metrics(self, lines: Iterable[Mapping[str, Any]], *, since: int = 0) -> bool:
-        """Fill in from lines of ``metrics.jsonl`` what no event log has, from step `since` on. True if any was used."""
-        events = []
-        for line in lines:
-            match line:
-                case {"kind": "step", "step": int(done), "seconds": int() | float() as at} if done > since:
-                    loss = line.get("loss")
-                    fields = {"loss": loss.hex(), "weight": 1.0} if isinstance(loss, float) else {}
-                    events.append(Event(_METRICS, "step", at, {"step": done - 1, **fields}))
-        self.add(events)
-        return bool(events)
 
     @property
     def time_s(self) -> float:
@@ -138,15 +123,14 @@ class StepTable:
         return changed
 
     def _aggregate(self, step: int) -> None:
-        logged = [rows[step] for peer, rows in self.rows.items() if step in rows and peer != _METRICS]
-        reported = [row] if (row := self.rows.get(_METRICS, {}).get(step)) else []
+        rows = [own[step] for own in self.rows.values() if step in own]
         for totals in (self.ended, self._losses, self._taken):
             totals.pop(step, None)
-        if rows := logged or reported:
+        if rows:
             self.ended[step] = max(row.stop for row in rows)
         if taken := [r.stop - r.start for r in rows if r.start is not None and r.stop > r.start and not r.warmup]:
             self._taken[step] = statistics.median(taken), max(taken)
-        if rows := [row for row in logged if row.weight > 0] or [row for row in reported if row.weight > 0]:
+        if rows := [row for row in rows if row.weight > 0]:
             self._losses[step] = sum(row.loss for row in rows) / sum(row.weight for row in rows)
 
 

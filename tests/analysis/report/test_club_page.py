@@ -16,7 +16,7 @@ from browser import Browser, chromium
 from cli.test_joining import INSIDE
 from clubs import HOST, Club, name, part
 from offline import CLONE_NEWNET
-from shoal.runtime.roster.club import RunProgress
+from shoal.analysis.report.journal import Journal
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering._protocol import Traffic
 
@@ -67,7 +67,7 @@ def check_page(browser: Browser) -> None:
     assert [row[1] for row in rows[-3:]] == ["standby", "left", "expelled"]
     assert not browser.value("document.querySelectorAll('main :is(img, script)').length")
     tiles = browser.value(TILES)
-    assert (tiles["time left"], tiles["training loss"]) == ("2:03:04", "3.0938")
+    assert (tiles["time left"], tiles["training loss"]) == ("2:03:04", "3.0938\nsteps 1 to 30")
     assert browser.value("document.querySelectorAll('[data-chart=loss] canvas').length") == 1
     assert browser.value("document.documentElement.scrollWidth <= innerWidth")
     assert browser.value(
@@ -85,7 +85,8 @@ def test_the_page_shows_the_club_on_a_desktop_and_a_phone_and_follows_it(
     grow(folder, range(30))
     with asyncio.Runner() as runner, folder.claimed(), chromium(tmp_path / "profile") as browser:
         runner.run(assemble(club))
-        RunProgress(step=30, steps=60, left_s=7384.0).write(club.folder(HOST))
+        figures = {"loss": 3.09375, "tokens_per_s": 1.0, "left_s": 7384.0}
+        Journal(folder).write("step", {"step": 30, "steps": 60, **figures})
         program = watch(folder)
         try:
             address = program.stdout.readline().split()[0]

@@ -169,7 +169,7 @@ def test_report_and_watch_show_the_present_layers(pooled: RunFolder, tmp_path: P
         assert "c was lost" in page["membership"] and "A pipeline of 2 stages" in page["layers"]
         assert "<td>c</td>" not in page["layers"] and "<dt>workers</dt><dd>2</dd>" in page["head"]
         assert epoch.placement is not None and told.prediction == epoch.placement.plan.prediction
-        assert told.step_of("c") is None and told.steps.with_loss[-1] == 23 and "24 of 24" in page["head"]
+        assert told.step_of("c") is None and max(told.reported.training) == 24 and "24 of 24" in page["head"]
         chart: Any = charts(told)["step"]
         assert chart["seconds"] == sorted(chart["seconds"])
 

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from shoal.analysis.report import Metrics
 from shoal.analysis.report.live.following import Follower
 from shoal.analysis.report.live.server import Server, allowed
 from shoal.analysis.report.live.shown import Shown
@@ -23,7 +24,7 @@ from shoal.analysis.report.page.content import gather
 from shoal.analysis.report.page.document import charts, parts
 from shoal.errors import UserError
 from shoal.runtime.preparation.prepare import prepare
-from shoal.runtime.worker import RunFolder
+from shoal.runtime.worker import Report, RunFolder
 
 JOB = """
 name = "tiny"
@@ -129,10 +130,13 @@ def test_a_resumed_run_is_begun_anew(going: RunFolder) -> None:
 
 def test_reports_tell_of_a_run_in_virtual_time_whose_workers_have_left_no_logs(going: RunFolder) -> None:
     follower = Follower(going)
-    going.metrics.write_text('{"kind":"step","step":10,"loss":2.5,"seconds":4.0,"sent_bytes":77}\n')
-    assert follower.look() == "steps"
+    figures = {"loss": 2.5, "tokens_per_s": 1.0, "seconds": 4.0, "sent_bytes": 77, "received_bytes": 77}
+    with Metrics(going) as metrics:
+        metrics(Report(kind="step", fields={"step": 10, **figures}))
+        assert follower.look() == "steps"
     told = follower.told
-    assert told.steps.loss(9) == 2.5 and told.steps.ended == {9: 4.0} and told.sent_bytes == 77
+    assert told.reported.training == {10: 2.5} and (told.done, told.session.sent_bytes) == (10, 77)
+    assert told.history.seconds == {10: 4.0}
 
 
 def test_a_run_that_is_not_there_is_waited_for(folder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:

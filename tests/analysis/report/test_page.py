@@ -195,7 +195,7 @@ def test_the_page_loads_nothing(folder: RunFolder) -> None:
 
 def test_an_empty_run_has_a_page(folder: RunFolder) -> None:
     page = page_of(folder)
-    assert "0 of 30" in page.text and "killed, or still running" in page.text
+    assert "0 of 30" in page.text and "not started" in page.text
     assert "This run has logged no losses." in page.text and page.charts == dict.fromkeys(("loss", "accuracy", "step"))
 
 
@@ -219,7 +219,7 @@ def test_a_killed_run_is_shown_as_far_as_it_went(folder: RunFolder) -> None:
     folder.spans("b").write_text("".join(lines[:20]) + lines[20][:30])
     folder.events("b").write_text(folder.events("b").read_text()[:-40])
     page = page_of(folder)
-    assert "12 of 30" in page.text and "killed, or still running" in page.text
+    assert "12 of 30" in page.text and "killed after 12 steps; it has no checkpoint" in page.text
     assert "b logged nothing after step 10" in page.text
     assert len(page.charts["loss"]["steps"]) == 12
 
@@ -306,9 +306,9 @@ def test_the_page_has_the_terminals_figures_from_before_training_on(folder: RunF
     folder.summary.write_text(json.dumps({"status": "done", "step": 30, "seconds": 33.3, "sent_bytes": 25e6}))
     page = page_of(folder)
     loss, accuracy = page.charts["loss"], page.charts["accuracy"]
-    assert loss["steps"] == [0, 10, *range(20, 31)]
-    assert loss["curves"][0]["values"][:4] == pytest.approx([None, 4.2 - 1 / 3, 4.2 - 2 / 3, 4 - 20 / 30])
-    assert loss["curves"][1]["values"] == [4.5, *[None] * 11, 3.25]
+    assert loss["steps"] == [0, 10, 20, 30]
+    assert loss["curves"][0]["values"] == pytest.approx([None, 4.2 - 1 / 3, 4.2 - 2 / 3, 3.2])
+    assert loss["curves"][1]["values"] == [4.5, None, None, 3.25]
     assert [curve["values"] for curve in accuracy["curves"]] == [[None, 25, 50, 75], [12.5, None, None, 62.5]]
     for tile in (
         "training loss\n3.2000\nsteps 21 to 30",

@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from shoal.analysis.explain.epochs import epochs_of
+from shoal.analysis.report.journal import current_summary, is_running
 from shoal.analysis.report.lanes import Step, timed_steps, valid_spans
 from shoal.analysis.report.memory import peak_memory
-from shoal.analysis.report.metrics import reported
+from shoal.analysis.report.metrics import Reported, reported
 from shoal.analysis.report.summary import PACE_DEBT_LIMIT
 from shoal.analysis.steps import WARMUP, StepTable
 from shoal.errors import UserError
 from shoal.runtime.processes.log_reader import SIMULATED, UNKNOWN, Logs
-from shoal.runtime.roster.active_runs import is_going_on
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event
 
@@ -74,11 +74,11 @@ class Measured:
         return frozenset(step for steps in self.timed.values() for step in steps)
 
 
-def summarise(folder: RunFolder, logs: Logs | None = None) -> Measured:
+def summarise(folder: RunFolder, logs: Logs | None = None, shown: Reported | None = None) -> Measured:
     """Read the newest session of a run.
 
     Args:
-        logs: of `folder`, if they have been read already.
+        logs, shown: of `folder`, if they have been read already.
 
     Raises:
         UserError: `folder` is not a run folder.
@@ -86,9 +86,9 @@ def summarise(folder: RunFolder, logs: Logs | None = None) -> Measured:
     logs = logs or logs_of(folder)
     table, world = StepTable(logs.events), logs.world()
     steps = sorted(table.ended)
-    summary = _current(logs.summary(), steps)
+    summary = current_summary(folder, logs.summary(), max(steps, default=-1) + 1)
     notes = [*_gaps(logs, table)]
-    status = RUNNING if is_going_on(folder.root) else str(summary.get("status", UNKNOWN))
+    status = RUNNING if is_running(folder) else str(summary.get("status", UNKNOWN))
     if status == UNKNOWN:
         notes.append("no summary of the newest session: killed, or still running")
     timed = timed_steps(logs, table, notes)
@@ -105,7 +105,7 @@ def summarise(folder: RunFolder, logs: Logs | None = None) -> Measured:
         peers=logs.peers,
         steps=tuple(steps),
         losses={step: _losses(table, step) for step in table.with_loss},
-        held_out=reported(folder).held_out or _held_out_at_end(summary),
+        held_out=(shown or reported(folder)).held_out or _held_out_at_end(summary),
         timed=timed,
         memory=peak_memory(logs.events),
         interrupted=table.interrupted(logs.prepared.job),
@@ -187,12 +187,6 @@ def pace_debts(logs: Mapping[str, Sequence[Event]]) -> dict[str, float]:
     pairs = {peer: (fields.get("debt_s"), fields.get("asked_s")) for peer, fields in paces.items()}
     valid = {peer: pair for peer, pair in pairs.items() if all(isinstance(part, int | float) for part in pair)}
     return {peer: owed / asked for peer, (owed, asked) in valid.items() if asked}
-
-
-def _current(summary: Mapping[str, Any], steps: Sequence[int]) -> Mapping[str, Any]:
-    """`summary`, or nothing if an earlier session wrote it."""
-    stale = summary.get("status") == "done" and bool(steps) and summary.get("step", steps[-1] + 1) <= steps[-1]
-    return {} if stale else summary
 
 
 def _held_out_at_end(summary: Mapping[str, Any]) -> dict[int, float]:

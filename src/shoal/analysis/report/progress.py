@@ -26,13 +26,14 @@ from shoal.core.tasks import described_task
 from shoal.runtime.loop.reporting import Activity
 from shoal.runtime.worker import Report
 from shoal.utils.console import Console
+from shoal.utils.step_timer import StepTimer
 from shoal.utils.text import baselines, clock, names, nats, plural, size, stopwatch, to_json
 from shoal.utils.waiting import spinner, with_time
 
 UNPRINTED = ("sample", "done", "members", "refused", "privacy")
 """Reports that may print no line."""
 USUAL_WAIT_S = 10.0
-"""Within a step, waits for other members are ordinary until it has taken this long, and twice as long as the first."""
+"""Within a step, waits for other members are ordinary until it has taken this long, and twice as long as usual."""
 SERVING = "ready for `shoal chat` until Ctrl-C"
 HANDING_OVER = "the run has finished; members that join now get its model, until Ctrl-C"
 
@@ -46,7 +47,7 @@ class Progress:
         parameters: the trainable ones.
         tokens_per_step: all input tokens, including padding and prompts.
         tokens_per_s: labelled tokens only, since the previous report.
-        targets: the labelled tokens up to `reported_step`.
+        targets: the labelled tokens of `target_steps` steps.
         sent_bytes, received_bytes: by this machine in a hosted run, and otherwise by all workers.
         accuracy: of a classifier or of DPO's rewards, since the previous report.
         data: the corpus's accounting, as JSON values.
@@ -77,6 +78,7 @@ class Progress:
     data: Mapping[str, Any] | None = None
     tokens_per_s: float | None = None
     targets: float = 0.0
+    target_steps: int = 0
     reported_step: int = 0
     sent_bytes: int = 0
     received_bytes: int = 0
@@ -113,21 +115,17 @@ class Progress:
     """What the reporting worker has last begun."""
     first_step_s: float | None = None
     """The wall-clock time of the first step since the run started or resumed."""
-    _workers_left_s: float | None = field(default=None, init=False)
-    """The workers' estimate in the last step report, if this member takes no steps."""
+    _timer: StepTimer = field(default_factory=StepTimer, init=False)
+    _stepped_at: float | None = field(default=None, init=False)
     _doing_since: float = field(default=0.0, init=False)
     _serving_since: float | None = field(default=None, init=False)
     _first_step_began: tuple[int, float] | None = field(default=None, init=False)
-    _timed_from: tuple[int, float] | None = field(default=None, init=False)
-    """Step and wall-clock time of the first step report since the start or the last membership change."""
 
     def __call__(self, report: Report) -> None:
         """Update the state from `report`."""
         fields = report.fields
         if report.kind in ("start", "members", "plan", "waiting"):
-            self._timed_from = None
-        if report.kind in ("start", "members", "plan", "step"):
-            self._workers_left_s = fields.get("left_s")
+            self._timer.restart()
         if report.kind in ("start", "step", "members", "plan", "checkpoint", "done"):
             self.waiting = ""
         match report.kind:
@@ -140,19 +138,15 @@ class Progress:
                 self.baselines, self.data = fields.get("baselines") or {}, fields.get("data") or self.data
                 self.speed_up.start(self.first_step)
             case "step":
-                self.step, self.loss, self.tokens_per_s = fields["step"], fields["loss"], fields["tokens_per_s"]
-                self.reported_step = fields["step"]
-                self.targets += fields.get("targets", 0.0)
-                self.sent_bytes = fields.get("local_sent_bytes", fields["sent_bytes"])
-                self.received_bytes = fields.get("local_received_bytes", fields["received_bytes"])
-                self.seconds, self.accuracy = fields["seconds"], fields.get("accuracy")
+                self._count_steps(fields)
+                self.loss, self.tokens_per_s = fields["loss"], fields["tokens_per_s"]
+                self.accuracy = fields.get("accuracy")
                 self.metrics = metrics_in(fields, self.task)
                 self.recent = Contributions(machines=self.overall.machines)
                 self.recent.add(fields)
                 self.overall.add(fields)
                 self.speed_up.add_steps(fields)
                 self.started = self.started or self.clock()
-                self._timed_from = None if "left_s" in fields else self._timed_from or (self.step, self.clock())
             case "eval":
                 self.held_out, self.held_out_step = fields["loss"], fields["step"]
                 self.held_out_compressed = fields.get("compressed_loss")
@@ -206,9 +200,49 @@ class Progress:
         if report.kind in ("start", "members", "plan"):
             self.speed_up.add_members(self.peers)
 
+    def _count_steps(self, fields: Mapping[str, Any]) -> None:
+        """A report with ``left_s`` was passed on to this member, so its time and traffic are those of others."""
+        step = fields["step"]
+        new_steps = step - (self.reported_step or self.first_step)
+        if step < self.reported_step:
+            self._go_back(step)
+        if new_steps > 0:
+            self.targets += fields.get("targets", 0.0)
+            self.target_steps += new_steps
+        now = self.clock()
+        if step > self.steps_done or self._stepped_at is None:
+            self._stepped_at = now
+        self.step = self.reported_step = step
+        self.steps = fields.get("steps", self.steps)
+        if "left_s" in fields:
+            self.doing = None
+            if fields["left_s"] is not None and step < self.steps:
+                self._timer.step_s = fields["left_s"] / (self.steps - step)
+            return
+        self._timer.add(step, now)
+        self.sent_bytes = fields.get("local_sent_bytes", fields["sent_bytes"])
+        self.received_bytes = fields.get("local_received_bytes", fields["received_bytes"])
+        self.seconds = fields["seconds"]
+
+    def _go_back(self, step: int) -> None:
+        """The steps after `step` are being taken again."""
+        self.step = min(self.step, step)
+        self.reported_step = min(self.reported_step, step)
+        self.doing = None
+        self._stepped_at = self.clock()
+        self._timer.restart()
+        if (self.held_out_step or 0) > step:
+            self.held_out = self.held_out_step = self.held_out_accuracy = None
+            self.held_out_compressed = self.held_out_bits_per_byte = None
+            self.held_out_metrics = {}
+
     def _begin(self, activity: Activity) -> None:
-        self.doing = activity
+        if activity.phase == "training" and activity.step < self.steps_done:
+            self._go_back(activity.step)
         self._doing_since = self.clock()
+        if activity.step > self.steps_done:
+            self._stepped_at = self._doing_since
+        self.doing = activity
         if self._first_step_began is None:
             if activity.phase == "training":
                 self._first_step_began = activity.step, activity.began_at
@@ -235,13 +269,31 @@ class Progress:
         """`cause`, unless it is a wait that every step has."""
         if self.doing is None or not self.cause.startswith("waiting for"):
             return self.cause
-        usual_s = max(USUAL_WAIT_S, 2 * (self.first_step_s or USUAL_WAIT_S))
-        return self.cause if self.clock() - self._doing_since > usual_s else ""
+        return self.cause if self._is_overdue else ""
+
+    @property
+    def _is_overdue(self) -> bool:
+        """Whether the worker has been at one activity for unusually long."""
+        usual_s = max(USUAL_WAIT_S, 2 * (self._timer.step_s or self.first_step_s or USUAL_WAIT_S))
+        return self.doing is not None and self.clock() - self._doing_since > usual_s
+
+    @property
+    def step_age_s(self) -> float | None:
+        """The time since the newest step that is known to have ended in this session."""
+        return None if self._stepped_at is None else self.clock() - self._stepped_at
+
+    @property
+    def delay(self) -> str:
+        """The age of the last step, if the worker has begun nothing new for unusually long; otherwise empty."""
+        age_s = self.step_age_s
+        if age_s is None or not self._is_overdue or self.waiting or self.step >= self.steps:
+            return ""
+        return f"the last step ended {stopwatch(age_s)} ago"
 
     @property
     def activity(self) -> str:
         """What the workers are doing, according to their reports."""
-        doing = "" if self.doing is None else _activity_text(self.doing, self.steps)
+        doing = "" if self.doing is None else _activity_text(self.doing, self.step, self.steps)
         if self.waiting or not doing.startswith(self.unusual_cause):
             return self.waiting or self.cause
         if self.started is None:
@@ -255,10 +307,7 @@ class Progress:
     @property
     def time_left(self) -> float | None:
         """Wall-clock seconds to the last step. None until the second step report: the first one includes start-up."""
-        if self._timed_from is None or self.step <= self._timed_from[0]:
-            return self._workers_left_s
-        step, at = self._timed_from
-        return (self.clock() - at) / (self.step - step) * (self.steps - self.step)
+        return self._timer.left_s(self.steps_done, self.steps)
 
     @property
     def reference(self) -> str:
@@ -364,6 +413,8 @@ class Live(Plain):
             lines.append(Text(p.activity, style="bold"))
         elif p.doing is not None and p.doing.phase != "training":
             lines.append(spinner(p.activity))
+        if p.delay:
+            lines.append(Text(p.delay, style="bold"))
         return Group(head, metrics, figures, *lines)
 
 
@@ -389,11 +440,12 @@ def _serving_text(fields: Mapping[str, Any]) -> str:
     )
 
 
-def _activity_text(activity: Activity, steps: int) -> str:
+def _activity_text(activity: Activity, reported: int, steps: int) -> str:
+    """Not every step is announced, so the `reported` one can be newer than `activity`."""
     when = f"after step {activity.step:,}" if activity.step else "before training"
     match activity.phase:
         case "training":
-            return f"training: step {activity.step + 1:,} of {steps:,}"
+            return f"training: step {max(activity.step + 1, reported):,} of {steps:,}"
         case "evaluating":
             return f"evaluating {when}" + f": batch {activity.number:,} of {activity.count:,}" * bool(activity.count)
         case "saving":

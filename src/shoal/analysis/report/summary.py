@@ -10,9 +10,10 @@ from statistics import fmean
 from typing import Any, Literal
 
 from shoal.analysis.report.contributions import Contributions, shares_text
+from shoal.analysis.report.history import History, Totals
+from shoal.analysis.report.journal import SUMMARY, TOTALS, Journal, journal_path
 from shoal.analysis.report.members import Results, result_lines, round_lines
 from shoal.analysis.report.memory import Excess, excess_lines
-from shoal.analysis.report.metrics import reported
 from shoal.analysis.report.next_commands import Commands, after_elastic_run, after_fixed_run, end, export
 from shoal.analysis.report.overfitting import Lowest, earlier_lowest, overfitting_lines
 from shoal.analysis.report.progress import Progress, epsilon_text
@@ -38,6 +39,7 @@ class Summary:
     """The result of a run. Losses are nats per token; `seconds` is the run's own time.
 
     Args:
+        seconds, sent_bytes, received_bytes: since the run started or resumed. `totals` has those of all sessions.
         train_loss: as in the last progress report: the mean over all workers since the report before it.
         verdict: the loss compared with n-gram baselines; empty for a pretrained model.
         tokens_per_s: all input tokens over `seconds`, which include start-up, evaluation and checkpoints.
@@ -126,10 +128,13 @@ class Summary:
     held_out_bits_per_byte: float | None = None
     bits_per_byte_before: float | None = None
     unreached: Sequence[str] = field(default_factory=list)
+    totals: Totals | None = None
 
     def write(self, folder: RunFolder) -> None:
-        """Write ``summary.json`` atomically."""
+        """Write ``summary.json`` atomically, and end the session in the run's journal."""
         write_whole(folder.summary, to_json(asdict(self), indent=1) + "\n")
+        if journal_path(folder).exists():
+            Journal(folder).write(SUMMARY, {key: getattr(self, key) for key in TOTALS})
 
     @classmethod
     def read(cls, folder: RunFolder) -> Summary | None:
@@ -138,7 +143,8 @@ class Summary:
             raw = json.loads(folder.summary.read_text(encoding="utf-8"))
             failures = tuple(Failure(**failure) for failure in raw["failures"])
             lowest = raw.get("lowest") and Lowest(**raw["lowest"])
-            return cls(**raw | {"failures": failures, "next": tuple(raw["next"]), "lowest": lowest})
+            totals = raw.get("totals") and Totals(**raw["totals"])
+            return cls(**raw | {"failures": failures, "next": tuple(raw["next"]), "lowest": lowest, "totals": totals})
         return None
 
     def lines(self) -> list[str]:
@@ -157,6 +163,9 @@ class Summary:
         steps = f"{self.step:,} of {plural(self.steps, 'step')}" if self.steps else plural(self.step, "step")
         spent = f"{steps} in {clock(self.seconds)}{simulated}" if self.steps or self.step else "before the first step"
         rows = [(self.status, f"{spent}, {plural(self.workers, 'worker')}")]
+        if (totals := self.totals) is not None and totals.seconds > self.seconds:
+            moved = f"{size(totals.sent_bytes)} sent, {size(totals.received_bytes)} received"
+            rows.append(("whole run", f"{clock(totals.seconds)}{simulated}, {moved}"))
         lost = names(sorted({failure.peer for failure in self.failures}))
         return rows + [("lost", f"{lost}; the others continued")] * (self.status == "done" and bool(lost))
 
@@ -333,7 +342,10 @@ def summarize(
     kept = next((e.checkpoint for e in ends if e.checkpoint), None) or progress.checkpoint or checkpoint
     left_out = finished and all(e.left_out for e in ends)
     kept = None if left_out else kept  # an earlier checkpoint would be taken for the result
-    metrics = reported(folder)
+    history = History(folder)
+    metrics = history.reported
+    sent_bytes = sum(e.sent_bytes for e in ends) or progress.sent_bytes
+    received_bytes = sum(e.received_bytes for e in ends) or progress.received_bytes
     before = progress.held_out_before or metrics.held_out.get(0)  # from an earlier session, if resumed
     before = progress.held_out_before if progress.held_out_members else before  # then of the same members
     only_baseline = step > 0 and not progress.held_out_step and held_out == progress.held_out_before
@@ -384,8 +396,9 @@ def summarize(
         task=progress.task,
         train_accuracy=None if missed_last_steps else progress.accuracy,
         held_out_accuracy=None if only_baseline else progress.held_out_accuracy,
-        sent_bytes=sum(e.sent_bytes for e in ends) or progress.sent_bytes,
-        received_bytes=sum(e.received_bytes for e in ends) or progress.received_bytes,
+        sent_bytes=sent_bytes,
+        received_bytes=received_bytes,
+        totals=history.earlier + Totals(seconds, sent_bytes, received_bytes),
         checkpoint=kept,
         timeline=str(folder.timeline),
         metrics=str(folder.metrics),
@@ -422,7 +435,7 @@ def summarize(
 
 def _targets_per_s(progress: Progress, steps_per_s: float) -> float | None:
     """Steps since the last report count like the earlier ones."""
-    steps = progress.reported_step - progress.first_step
+    steps = progress.target_steps
     return steps_per_s * progress.targets / steps if progress.targets and steps > 0 else None
 
 

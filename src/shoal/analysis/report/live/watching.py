@@ -5,14 +5,14 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from itertools import count
 
-from shoal.analysis.report.live.following import Follower, News
+from shoal.analysis.report.live.following import Follower, News, has_begun
 from shoal.analysis.report.live.server import Server
 from shoal.analysis.report.live.shown import Shown
 from shoal.analysis.report.page.document import OF_STEPS, charts, parts, title_of
 from shoal.errors import UserError
-from shoal.runtime.roster.active_runs import is_going_on
 from shoal.runtime.worker import RunFolder
 
 LOOK_S, LOOK_CLOSELY_S = 1.0, 5.0
@@ -20,6 +20,9 @@ LOOK_S, LOOK_CLOSELY_S = 1.0, 5.0
 
 SHARE = 0.01
 """The fraction of one core that each of the two may use."""
+
+LATEST_S, LATEST_CLOSELY_S = 4.0, 60.0
+"""The most time between them, however long the last one took."""
 
 BEGIN_S, POLL_S = 60.0, 0.25
 """How long to wait for a run that does not exist yet, and how often to check."""
@@ -39,8 +42,8 @@ def await_run(find: Callable[[], RunFolder], *, tell: Callable[[str], None]) -> 
         late = time.monotonic() >= until
         try:
             folder = find()
-            if late or _has_begun(folder):
-                return Follower(folder)
+            if late or has_begun(folder):
+                return Follower(folder, find)
             doing = f"{folder.root} is being prepared"
         except UserError:
             if late:
@@ -52,21 +55,17 @@ def await_run(find: Callable[[], RunFolder], *, tell: Callable[[str], None]) -> 
         time.sleep(POLL_S)
 
 
-def _has_begun(folder: RunFolder) -> bool:
-    return is_going_on(folder.root) or folder.summary.exists() or any((folder.root / "events").glob("*.jsonl"))
-
-
-def looks(follower: Follower) -> Iterator[News]:
-    """Poll forever, yielding what has changed. The caller's work between polls counts towards the CPU budget."""
+def looks(look: Callable[..., News]) -> Iterator[News]:
+    """Call a `Follower.look` forever, yielding what has changed. The caller's work counts towards the CPU budget."""
     due, closely_due = time.monotonic() + LOOK_S, time.monotonic() + LOOK_CLOSELY_S
     while True:
         time.sleep(max(0.0, due - time.monotonic()))
         closely, began = time.monotonic() >= closely_due, time.process_time()
-        yield follower.look(closely=closely)
+        yield look(closely=closely)
         spent, now = time.process_time() - began, time.monotonic()
-        due = now + max(LOOK_S, 0.0 if closely else spent / SHARE)
+        due = now + min(LATEST_S, max(LOOK_S, 0.0 if closely else spent / SHARE))
         if closely:
-            closely_due = now + max(LOOK_CLOSELY_S, spent / SHARE)
+            closely_due = now + min(LATEST_CLOSELY_S, max(LOOK_CLOSELY_S, spent / SHARE))
 
 
 def watch_page(follower: Follower, *, port: int = 0, ready: Callable[[str], None]) -> None:
@@ -82,13 +81,16 @@ def watch_page(follower: Follower, *, port: int = 0, ready: Callable[[str], None
     """
     made, numbers = secrets.token_hex(4), count()
 
-    def shown(old: Shown | None = None) -> Shown:
+    def shown(news: News, old: Shown | None = None) -> Shown:
         told = follower.told
-        found = parts(told) if old is None else {**old.parts, **parts(told, OF_STEPS)}
-        return Shown(version=f"{made}-{next(numbers)}", title=title_of(told), parts=found, charts=charts(told))
+        version = f"{made}-{next(numbers)}"
+        if old is not None and news == "clock":
+            return replace(old, version=version, parts={**old.parts, **parts(told, ["head"])})
+        found = parts(told) if old is None or news == "all" else {**old.parts, **parts(told, OF_STEPS)}
+        return Shown(version=version, title=title_of(told), parts=found, charts=charts(told))
 
-    with Server(shown(), port=port) as server:
+    with Server(shown("all"), port=port) as server:
         ready(server.address)
-        for news in looks(follower):
+        for news in looks(follower.look_at_newest):
             if news != "nothing":
-                server.show(shown(None if news == "all" else server.shown))
+                server.show(shown(news, server.shown))

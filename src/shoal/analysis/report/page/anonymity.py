@@ -56,7 +56,7 @@ def _host_aliases(told: Told) -> dict[str, str]:
     """For this machine, and for the cluster's hosts, which ``shoal probe`` calls by their host names."""
     cluster = told.prepared.cluster
     hosts = dict.fromkeys([*cluster.hosts, platform.node().partition(".")[0]])
-    chosen = {*cluster.peers, *cluster.islands, *(member.name for member in told.club.members)}
+    chosen = {*cluster.peers, *cluster.islands, *(member.name for member in told.club)}
     named = [host for host in hosts if host not in chosen and not re.fullmatch(r"host(-\d+)?", host)]
     return {host: f"machine-{number}" for number, host in enumerate(named, 1) if len(host) >= SHORTEST_HOST}
 
@@ -66,10 +66,10 @@ def _unnamed_members(told: Told) -> Iterator[str]:
     network = NetworkFolder(told.prepared.folder.root)
     if not network.root.is_dir():
         return
-    named = {peer for member in told.club.members if member.name for peer in member.workers}
+    named = {peer for member in told.club if member.name for peer in member.workers}
     named |= {*told.prepared.workers} if network.name else set()
     peers = {*told.workers, *told.prepared.workers, *told.prepared.plan.peers, *network.known_members()}
-    peers |= {peer for member in told.club.members for peer in member.workers}
+    peers |= {peer for member in told.club for peer in member.workers}
     peers |= {contact.peer for contact in network.contacts()}
     peers |= {peer for each in told.happened if isinstance(peer := each.fields.get("peer"), str)}
     yield from peers - named

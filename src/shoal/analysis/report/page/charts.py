@@ -6,7 +6,7 @@ A point's place is the number of steps done, as in the terminal, so 0 is before 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from shoal.analysis.report.page.content import Told
@@ -15,6 +15,8 @@ from shoal.core.tasks import described_task
 from shoal.tasks._base import Metric
 
 MOST_MARKS = 100
+MOST_ABANDONED = 20
+"""Of more abandoned stretches than this, the longest are drawn."""
 Points = Mapping[int, float]
 Curve = Sequence[float | None]
 
@@ -23,14 +25,13 @@ PARTS = 400
 
 
 def loss_chart(content: Told) -> dict[str, Any] | None:
-    """Training and held-out loss; None in timing mode. Of earlier sessions, only the reported means are known."""
-    logged = {step + 1: content.steps.loss(step) for step in content.steps.with_loss}
-    first = min(logged, default=math.inf)
-    earlier = {done: loss for done, loss in content.reported.training.items() if done < first}
+    """Training and held-out loss as the terminal showed them, or before that each step's; None in timing mode."""
+    training = content.reported.training or {step + 1: content.steps.loss(step) for step in content.steps.with_loss}
     task = described_task(content.prepared.job.model.task, content.prepared.job.base)
     sample = task.sample_name or sample_name(content.prepared.job.model.task, content.prepared.plan.tokens_per_sample)
     unit = f"{task.loss_unit} per {sample or 'token'}"
-    return _chart(content, {"training": earlier | logged, "held-out": content.held_out}, unit)
+    abandoned = _abandoned(content, lambda fields: fields.get("loss"))
+    return _chart(content, {"training": training, "held-out": content.held_out, **abandoned}, unit)
 
 
 def accuracy_chart(content: Told) -> dict[str, Any] | None:
@@ -49,6 +50,7 @@ def metric_chart(content: Told, metric: Metric) -> dict[str, Any] | None:
     for name, kind in (("training", "step"), ("held-out", "eval")):
         reports = {done: metrics_in(fields, task) for done, fields in content.reported.fields[kind].items()}
         curves[name] = {done: scale * values[metric.name] for done, values in reports.items() if metric.name in values}
+    curves |= _abandoned(content, lambda fields: metrics_in(fields, task).get(metric.name), scale)
     chart = _chart(content, curves, metric.unit or metric.name)
     return chart | {"range": [0, 100]} if chart and metric.unit == "%" else chart
 
@@ -65,6 +67,26 @@ def step_chart(content: Told) -> dict[str, Any] | None:
     return chart and chart | {"from_zero": True}
 
 
+def _abandoned(
+    content: Told, value_in: Callable[[Mapping[str, Any]], float | None], scale: float = 1
+) -> dict[str, Points]:
+    """A curve for each stretch of training that the run has gone back on."""
+    curves: dict[str, Points] = {}
+    for number, stretch in enumerate(sorted(content.reported.abandoned, key=len, reverse=True)[:MOST_ABANDONED], 1):
+        values = {done: value_in(fields) for done, fields in stretch.items()}
+        curves[f"abandoned {number}"] = {done: scale * value for done, value in values.items() if value is not None}
+    return curves
+
+
+def _seconds(content: Told, done: int) -> float | None:
+    """The run's time, over all sessions, when `done` steps were done."""
+    history = content.history
+    if (reported_s := history.seconds.get(done)) is not None:
+        return reported_s
+    logged_s = content.steps.ended.get(done - 1)
+    return None if logged_s is None else history.earlier.seconds + logged_s
+
+
 def _chart(content: Told, points: Mapping[str, Points], unit: str) -> dict[str, Any] | None:
     steps = sorted({done for each in points.values() for done in each})
     if not steps:
@@ -74,9 +96,11 @@ def _chart(content: Told, points: Mapping[str, Points], unit: str) -> dict[str, 
     return {
         "unit": unit,
         "steps": [steps[n] for n in places],
-        "seconds": [content.steps.ended.get(steps[n] - 1) for n in places],
+        "seconds": [_seconds(content, steps[n]) for n in places],
         "curves": [{"name": name, "values": [curve[n] for n in places]} for name, curve in curves.items()],
         "marks": [change.step for change in content.changes[-MOST_MARKS:]],
+        "resumes": content.history.resumes[-MOST_MARKS:],
+        "returns": [[event.fields.get("to"), event.fields["number"]] for event in content.returns[-MOST_MARKS:]],
     }
 
 

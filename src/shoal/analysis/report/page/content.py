@@ -18,25 +18,27 @@ from shoal.analysis.explain.graph import Piece
 from shoal.analysis.explain.recorded import Recorded, mean_step, recorded, recorded_locally
 from shoal.analysis.predict.step import at_once
 from shoal.analysis.report.compare import Figures, Worker, figures
+from shoal.analysis.report.history import History, Totals
+from shoal.analysis.report.journal import current_summary
 from shoal.analysis.report.measured import RUNNING, Measured, logs_of, summarise
 from shoal.analysis.report.memory import Excess, above_plan
-from shoal.analysis.report.metrics import Reported, reported
+from shoal.analysis.report.metrics import Reported
 from shoal.analysis.report.page.membership import MembershipChange, membership_changes
 from shoal.analysis.steps import StepTable
 from shoal.cluster import Cluster, Link
 from shoal.core.plan import Prediction
 from shoal.errors import ShoalError, UserError
 from shoal.runtime.preparation.prepare import Prepared
-from shoal.runtime.processes.log_reader import Logs, Tail
-from shoal.runtime.roster.club import ClubMember, RunProgress, club_members
+from shoal.runtime.processes.log_reader import LASTING, Logs
+from shoal.runtime.roster.club import ClubMember, club_members
 from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event, Span
 
 ROUTINE = frozenset({"take", "digest", "decision", "step", "data", "start", "pace", "memory", "met", "peer-ended"})
 """Events that every run has; the page does not list them."""
-SHOWN_ELSEWHERE = frozenset({"members", "epoch", "roles", "broken-off"})
-"""Events that the sections on the plan and the membership present."""
+SHOWN_ELSEWHERE = frozenset({"members", "epoch", "roles", "broken-off", *LASTING})
+"""Events that other sections present."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,24 +88,16 @@ class Epochs:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Club:
-    """What a member of a hosted run knows of all machines; empty for any other run."""
-
-    members: Sequence[ClubMember] = ()
-    progress: RunProgress | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Told:
     """The content of a run's page.
 
     Args:
         figures: over the steps that `why` covers, or else all timed steps from `epochs.first_step` on.
-        summary: the contents of ``summary.json``; empty without one.
+        summary: the contents of ``summary.json``; empty unless the newest session has written it.
         recent: `figures`, `flows` and `why` cover only the newest steps.
-        reported: the losses and accuracies that the terminal showed.
-        held_out: steps done → held-out loss.
-        sent_bytes: by all workers.
+        history: what the terminal has shown in all sessions. What comes from the workers' logs is of the newest.
+        returns, revisions: the ``returned`` and ``revised`` events of all sessions, each once.
+        club: what a member of a hosted run knows of all machines; empty for any other run.
         flows: largest first.
         unplaced_bytes: sent by NCCL or Gloo collectives, which do not name recipients.
         why: the critical path analysis, or the reason why there is none.
@@ -116,9 +110,9 @@ class Told:
     summary: Mapping[str, Any]
     steps: StepTable
     recent: bool
-    reported: Reported = field(default_factory=Reported)
-    held_out: Mapping[int, float]
-    sent_bytes: int
+    history: History
+    returns: Sequence[Event] = ()
+    revisions: Sequence[Event] = ()
     flows: Sequence[Flow]
     unplaced_bytes: int
     why: Why | str
@@ -127,7 +121,7 @@ class Told:
     changes: Sequence[MembershipChange] = ()
     above_plan: Excess = field(default_factory=dict)
     epochs: Epochs = Epochs()
-    club: Club = Club()
+    club: Sequence[ClubMember] = ()
 
     @property
     def going(self) -> bool:
@@ -135,25 +129,39 @@ class Told:
         return self.measured.status == RUNNING
 
     @property
+    def is_live(self) -> bool:
+        """Whether `history` follows a terminal that is showing the run now."""
+        return self.going and bool(self.history.heard_at)
+
+    @property
+    def reported(self) -> Reported:
+        return self.history.reported
+
+    @property
+    def held_out(self) -> Mapping[int, float]:
+        """Steps done → held-out loss."""
+        return self.reported.held_out or ({} if self.going else self.measured.held_out)
+
+    @property
     def done(self) -> int:
-        """The number of steps that have been completed."""
-        shown = self.club.progress.step if self.going and self.club.progress else 0  # a member on standby logs none
+        """The number of steps that have been completed. The logs of a killed run reach further than its reports."""
+        shown = self.history.progress.steps_done
+        if self.is_live or (self.summary and self.history.heard_at):
+            return shown
         return max(shown, max(self.steps.ended, default=-1) + 1)
 
     @property
-    def left_s(self) -> float | None:
-        """The time to the last step of a run that is in progress in real time, once that is known."""
-        if not self.going or self.measured.simulated:
-            return None
-        if self.club.members:
-            return self.club.progress and self.club.progress.left_s
-        return self.step_s and self.step_s * max(0, self.prepared.job.run.steps - self.done)
+    def total_steps(self) -> int:
+        return self.history.progress.steps or self.prepared.job.run.steps
 
-    def final(self, key: str) -> float | None:
-        """A number of the summary that the terminal showed; None unless that summary is of the newest step."""
-        value = self.summary.get(key)
-        current = not self.going and self.summary.get("step") == self.done
-        return value if current and isinstance(value, int | float) else None
+    @property
+    def session(self) -> Totals:
+        """The totals of the newest session; from the workers' logs if it has reported none."""
+        totals = self.history.session(ticking=self.going and not self.measured.simulated)
+        if self.history.heard_at:
+            return totals
+        logged_bytes = sum(flow.nbytes for flow in self.flows) + self.unplaced_bytes
+        return Totals(totals.seconds or self.steps.time_s, totals.sent_bytes or logged_bytes, totals.received_bytes)
 
     @property
     def workers(self) -> list[str]:
@@ -196,34 +204,35 @@ def _without_gc() -> Iterator[None]:
 
 
 def gather(folder: RunFolder) -> Told:
-    """Read the newest session of a run, however it ended.
+    """Read a run, however it ended.
 
     Raises:
         UserError: `folder` is not a run folder.
     """
     with _without_gc():
         logs = logs_of(folder)
-        steps = StepTable(logs.events)
-        add_metrics(steps, logs, Tail(folder.metrics))
-        return put_together(logs, steps, predicted(logs.prepared))
+        return put_together(logs, StepTable(logs.events), history_of(logs.prepared), predicted(logs.prepared))
 
 
-def add_metrics(steps: StepTable, logs: Logs, metrics: Tail) -> bool:
-    """Add new lines of `metrics` where the event logs are not enough, and return whether there were any.
+def history_of(prepared: Prepared) -> History:
+    model = prepared.job.model
+    return History(prepared.folder, pretrained=bool(model.pretrained or model.weights), task=model.task)
 
-    A simulation writes its event logs at the end, and in a pooled run only the last stage logs losses.
-    """
-    if not any(logs.events.values()):
-        return steps.add_metrics(metrics.read()[0])
-    starts = [e.fields["step"] for log in logs.events.values() for e in log if e.kind == "epoch"] if logs.open else []
-    return bool(starts) and steps.add_metrics(metrics.read()[0], since=min(starts))
+
+def revise(history: History, logs: Logs) -> None:
+    """Take the number of steps from a revision in the newest session that no progress report has followed yet."""
+    for event in logs.lasting("revised")[-1:]:
+        match event.fields:
+            case {"step": int(step), "steps": int(steps)} if step >= history.progress.reported_step:
+                if history.progress.started is not None and event in logs.events[event.peer]:
+                    history.progress.steps = steps
 
 
 @_without_gc()
-def put_together(logs: Logs, steps: StepTable, prediction: Prediction | None) -> Told:
+def put_together(logs: Logs, steps: StepTable, history: History, prediction: Prediction | None) -> Told:
     """The page's content. `steps` is complete even if `logs` is not; `prediction` is that of the run's first plan."""
     folder, prepared, epochs = logs.folder, logs.prepared, epochs_of(logs)
-    measured, epoch, first = summarise(folder, logs), last_trained(epochs, logs), 0
+    measured, epoch, first = summarise(folder, logs, history.reported), last_trained(epochs, logs), 0
     since = max(0.0, min(logs.since.values()))
     seconds = _covered(measured) * (steps.time_s - since)
     if epoch is not None and epoch.number is not None:
@@ -238,19 +247,20 @@ def put_together(logs: Logs, steps: StepTable, prediction: Prediction | None) ->
     elif any({*each.members} != {*prepared.plan.peers} for each in epochs):
         prediction = None
     flows, unplaced = _flows(logs.spans, prepared.cluster, seconds)
-    shown, why = reported(folder), _why(logs)
+    why = _why(logs)
+    revise(history, logs)
     analysed = _analysed(why)
     timed_steps = measured.timed_steps & {*analysed.steps} if analysed else ()
     return Told(
         prepared=prepared,
         measured=measured,
         figures=_with_remote(figures(measured, timed_steps or measured.timed_steps), logs),
-        summary=logs.summary(),
+        summary=current_summary(folder, logs.summary(), max(steps.ended, default=-1) + 1),
         steps=steps,
         recent=since > 0.0,
-        reported=shown,
-        held_out=measured.held_out,
-        sent_bytes=max(shown.sent_bytes, sum(flow.nbytes for flow in flows) + unplaced),
+        history=history,
+        returns=logs.lasting("returned"),
+        revisions=logs.lasting("revised"),
         flows=flows,
         unplaced_bytes=unplaced,
         why=why,
@@ -263,9 +273,8 @@ def put_together(logs: Logs, steps: StepTable, prediction: Prediction | None) ->
     )
 
 
-def club_in(folder: RunFolder) -> Club:
-    network = NetworkFolder(folder.root)
-    return Club(members=club_members(network), progress=RunProgress.read(network))
+def club_in(folder: RunFolder) -> Sequence[ClubMember]:
+    return club_members(NetworkFolder(folder.root))
 
 
 def _with_remote(found: Figures, logs: Logs) -> Figures:

@@ -35,7 +35,7 @@ from shoal.analysis.report.task_metrics import examples_in, label_of
 from shoal.core.tasks import described_task
 from shoal.runtime.worker import RunFolder
 from shoal.utils.files import check_output, write_whole
-from shoal.utils.text import Table
+from shoal.utils.text import Table, plural
 
 Charts = Mapping[str, dict[str, Any] | None]
 
@@ -148,6 +148,16 @@ def _loss(told: Told) -> Element:
     return _part("Loss", _chart("loss") if known else note("This run has logged no losses."))
 
 
+def _course(told: Told) -> Element | None:
+    lines = sections.returns(told)
+    if resumes := told.history.resumes:
+        lines.append(
+            f"Resumed {plural(len(resumes), 'time')}, last from step {resumes[-1]:,}. Step times, membership, links and"
+            " events are those since then."
+        )
+    return _part("Course of the run", tag("ul", *(tag("li", line) for line in lines))) if lines else None
+
+
 def _accuracy(told: Told) -> Element | None:
     if not (told.reported.training_accuracy or told.reported.held_out_accuracy):
         return None
@@ -174,12 +184,12 @@ def _evaluations(told: Told) -> Element | None:
 
 
 def _data(told: Told) -> Element | None:
-    rows = data_rows(told.summary.get("data"))
+    rows = data_rows(told.summary.get("data") or told.history.progress.data)
     return _part("Data", table(Table((), rows), wrap=True)) if rows else None
 
 
 def _club(told: Told) -> Element | None:
-    return club_section(told.club.members) if told.club.members else None
+    return club_section(told.club) if told.club else None
 
 
 def _membership(told: Told) -> Element | None:
@@ -197,6 +207,8 @@ def _step(told: Told) -> Element:
 
 def _causes(told: Told) -> Element:
     why = told.why
+    if told.going and told.measured.simulated:
+        return _part("Where the time went", note("This is known once the simulation has ended."))
     if isinstance(why, str) or why.missing:
         return _part("Where the time went", note(f"Not known: {why if isinstance(why, str) else why.missing}."))
     return _part("Where the time went", table(cause_table(why.causes).first(sections.MOST_ROWS)))
@@ -233,7 +245,8 @@ def _sample(told: Told) -> Element | None:
 
 
 def _notes(told: Told) -> Element | None:
-    notes = told.measured.notes
+    """Logs that are still being written have no gaps yet, and a simulation writes its logs at the end."""
+    notes = () if told.going else told.measured.notes
     return _part("Gaps in the logs", tag("ul", *(tag("li", text) for text in notes))) if notes else None
 
 
@@ -245,6 +258,7 @@ def _settings(told: Told) -> Element:
 PARTS: Mapping[str, Callable[[Told], Element | None]] = {
     "head": sections.head,
     "loss": _loss,
+    "course": _course,
     "accuracy": _accuracy,
     "club": _club,
     "examples": _examples,
@@ -264,7 +278,7 @@ PARTS: Mapping[str, Callable[[Told], Element | None]] = {
 }
 """In page order. A part that returns None is left out."""
 
-OF_STEPS = ("head", "loss", "accuracy", "club", "step")
+OF_STEPS = ("head", "loss", "course", "accuracy", "club", "step")
 """The parts that are cheap to update, since they mostly depend on `Told.steps` and `Told.club`."""
 
 

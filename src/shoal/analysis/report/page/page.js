@@ -14,29 +14,49 @@
   const values = (chart) => [chart.steps, ...chart.curves.map((curve) => curve.values)];
   const wholeNumbers = Array.from({ length: 10 }, (_, n) => [1, 2, 5].map((digit) => digit * 10 ** n)).flat();
 
-  // A dotted line at each membership change.
-  const drawMarks = (plot, steps) => {
-    const { ctx, bbox } = plot;
+  // A line at each membership change, resume and return. Labels that would overlap are left out.
+  const drawMarks = (plot, chart) => {
+    const { ctx, bbox } = plot, px = devicePixelRatio;
+    const kinds = [
+      { marks: chart.marks.map((step) => [step, ""]), stroke: "--hot", dash: [2, 3] },
+      { marks: chart.resumes.map((step) => [step, "resumed"]), stroke: "--soft", dash: [6, 4] },
+      { marks: chart.returns.map(([step, number]) => [step, `return ${number}`]), stroke: "--hot", dash: [] },
+    ];
     ctx.save();
-    ctx.strokeStyle = colour("--hot");
-    ctx.lineWidth = devicePixelRatio;
-    ctx.setLineDash([2 * devicePixelRatio, 3 * devicePixelRatio]);
-    ctx.beginPath();
-    for (const step of steps.filter((step) => plot.scales.x.min <= step && step <= plot.scales.x.max)) {
-      const x = plot.valToPos(step, "x", true);
-      ctx.moveTo(x, bbox.top);
-      ctx.lineTo(x, bbox.top + bbox.height);
-    }
-    ctx.stroke();
+    Object.assign(ctx, { lineWidth: px, font: `${11 * px}px system-ui, sans-serif`, textAlign: "left", textBaseline: "top" });
+    kinds.forEach(({ marks, stroke, dash }, row) => {
+      ctx.strokeStyle = ctx.fillStyle = colour(stroke);
+      ctx.setLineDash(dash.map((length) => length * px));
+      let free = -Infinity;
+      for (const [step, label] of marks.sort(([a], [b]) => a - b)) {
+        if (step > plot.scales.x.max || step < plot.scales.x.min && plot.scales.x.min > plot.data[0][0]) continue;
+        const x = Math.max(bbox.left, plot.valToPos(step, "x", true));
+        ctx.beginPath();
+        ctx.moveTo(x, bbox.top);
+        ctx.lineTo(x, bbox.top + bbox.height);
+        ctx.stroke();
+        if (x < free) continue;
+        ctx.fillText(label, x + 3 * px, bbox.top + (row - 1) * 13 * px);
+        free = x + ctx.measureText(label).width + 6 * px;
+      }
+    });
     ctx.restore();
   };
+
+  // Abandoned stretches share one entry of the legend, and a spike in one does not flatten the other curves.
+  const isAbandoned = (curve) => curve.name.startsWith("abandoned");
+  const abandonedSeries = (name, curve) => ({
+    label: "abandoned", class: curve === charts[name].curves.find(isAbandoned) ? undefined : "unlisted", auto: false,
+    stroke: colour("--c"), width: 1.5, dash: [4, 3], spanGaps: true, points: { show: curve.values.filter((value) => value !== null).length < 2 },
+    value: (_, __, ___, n) => short(charts[name].curves.filter(isAbandoned).map((each) => each.values[n]).find((value) => value != null)),
+  });
 
   const draw = (place) => {
     const name = place.dataset.chart, chart = charts[name];
     const axis = { stroke: colour("--soft"), grid: { stroke: colour("--line"), width: 1 }, ticks: { show: false } };
     const colours = ["--a", "--b", "--c"];
     const few = (plot, n) => plot.data[n].filter((value) => value !== null).length < 60;
-    const series = chart.curves.map((curve, n) => ({
+    const series = chart.curves.map((curve, n) => isAbandoned(curve) ? abandonedSeries(name, curve) : ({
       label: curve.name, stroke: colour(colours[n % 3]), width: 1.5, spanGaps: true,
       dash: curve.name === "predicted" ? [6, 4] : undefined, points: { show: curve.name !== "predicted" && few, size: 5, fill: colour(colours[n % 3]) },
       value: (_, value) => short(value),
@@ -56,7 +76,7 @@
         { ...axis, ...label, label: chart.unit, size: 50, values: (_, marks) => marks.map(short) },
       ],
       series: [{ label: "step", value: step }, ...series],
-      hooks: { draw: [(plot) => drawMarks(plot, charts[name].marks)] },
+      hooks: { draw: [(plot) => drawMarks(plot, charts[name])] },
     }, values(chart), place);
     plots.set(name, { place, plot, names: chart.curves.map((curve) => curve.name).join() });
   };

@@ -12,8 +12,9 @@ from shoal.analysis.report.page.content import Flow, Told
 from shoal.analysis.report.page.element import note, table, tag
 from shoal.analysis.report.page.islands import between_islands
 from shoal.analysis.report.tables import share_bar
+from shoal.core.state.checkpoint import committed
 from shoal.core.tasks import described_task
-from shoal.runtime.processes.log_reader import UNKNOWN as UNKNOWN_WORLD
+from shoal.runtime.processes.log_reader import UNKNOWN as NOT_STORED
 from shoal.utils.text import MOST_NAMES, Bar, Table, clock, names, nats, plural, size, stopwatch
 
 MOST_ROWS = 100
@@ -27,19 +28,25 @@ WORLD_LABELS = {"open": "elastic run", "joined": "elastic run", "virtual": "one 
 def head(told: Told) -> Element:
     """The run's name, status and main figures."""
     run, summary = told.measured, told.summary
-    status = run.status if run.status != "unknown" else "killed, or still running"
+    status = status_of(told)
+    progress = told.history.progress
+    session = told.session
+    totals = told.history.earlier + session
+    since = " since the last resume" if told.history.earlier.seconds else ""
+    left_s = progress.time_left if told.is_live else None
+    age_s = progress.step_age_s if told.is_live else None
     title = tag("h1", str(run.job.get("name", "a run")), " ", tag("small", status, class_=f"status {status}"))
     world = WORLD_LABELS.get(run.world, run.world)
     where = f"{run.folder} · {world}, {_clock_of(told)} times · cluster {run.cluster_name}"
-    epoch, of = told.epochs.current, run.job.get("run.steps")
+    epoch = told.epochs.current
     tiles = [
-        _tile("steps", f"{told.done:,}" + (f" of {of:,}" if isinstance(of, int) else "")),
-        _tile("time", clock(told.final("seconds") or told.steps.time_s)),
-        *([_tile("time left", stopwatch(told.left_s))] if told.left_s else []),
-        _tile("a step", _or_unknown(told.step_s)),
+        _tile("steps", f"{told.done:,} of {told.total_steps:,}"),
+        _tile("time", clock(totals.seconds), since and clock(session.seconds) + since),
+        *([_tile("time left", stopwatch(left_s))] if left_s else []),
+        _tile("a step", _or_unknown(told.step_s), "" if age_s is None else f"the last {stopwatch(age_s)} ago"),
         _tile("workers", str(len(told.workers if epoch is None else epoch.members))),
         *_learning_tiles(told),
-        _tile("sent", size(told.final("sent_bytes") or told.sent_bytes)),
+        _tile("sent", size(totals.sent_bytes), since and size(session.sent_bytes) + since),
     ]
     failures = [
         tag("p", tag("b", str(failure.get("peer", ""))), f": {failure.get('text', '')}", class_="failure")
@@ -47,7 +54,53 @@ def head(told: Told) -> Element:
         if isinstance(failure, dict)
     ]
     memory = [tag("p", tag("b", "Memory"), f": {line}", class_="warning") for line in excess_lines(told.above_plan)]
-    return tag("header", title, note(where), *failures, *memory, tag("dl", *tiles))
+    return tag("header", title, note(where), *_state(told), *failures, *memory, tag("dl", *tiles))
+
+
+def status_of(told: Told) -> str:
+    """The status in the summary, or "running", "killed" or "not started"."""
+    if told.measured.status != NOT_STORED:
+        return told.measured.status
+    return "killed" if told.done or told.history.heard_at else "not started"
+
+
+def unfinished_text(told: Told) -> str:
+    """How far a run got that has ended early, and how much of that is saved."""
+    saved = committed(told.prepared.folder.checkpoints)
+    kept = f"its newest checkpoint is at step {saved[-1]:,}" if saved else "it has no checkpoint"
+    return f"{status_of(told)} after {plural(told.done, 'step')}; {kept}"
+
+
+def _state(told: Told) -> Iterator[Element]:
+    """What a run is doing, in the terminal's words, or how it has ended early."""
+    progress = told.history.progress
+    if told.is_live:
+        delay = [": ", tag("b", progress.delay)] if progress.delay else []
+        yield tag("p", progress.activity, *delay, class_="warning")
+    elif status_of(told) in ("killed", "stopped", "failed"):
+        yield tag("p", unfinished_text(told))
+
+
+def returns(told: Told) -> list[str]:
+    """A sentence for each of the latest returns to a checkpoint, and for each of the latest changes of the settings."""
+    lines = []
+    for event in told.returns[-MOST_ROWS:]:
+        match event.fields:
+            case {
+                "number": number,
+                "step": int(step),
+                "to": int(to),
+                "reason": reason,
+                "rate": int() | float() as rate,
+            }:
+                target = f"the checkpoint at step {to:,}" if to else "the start"
+                scaled = f" The learning rate is scaled by {rate:.3g} from there on." * (rate != 1)
+                lines.append(f"Return {number}, from step {step:,} to {target}: {str(reason).rstrip('.')}.{scaled}")
+    for event in told.revisions[-MOST_ROWS:]:
+        match event.fields:
+            case {"step": int(step), "text": text}:
+                lines.append(f"Revised at step {step:,}: {str(text).rstrip('.')}.")
+    return lines
 
 
 def _tile(name: str, figure: str, remark: str = "") -> Element:
@@ -154,7 +207,7 @@ def _or_unknown(seconds: float | None) -> str:
 def _clock_of(told: Told) -> str:
     """The kind of the run's times; unknown for a killed run in a renamed folder."""
     run = told.measured
-    return "simulated" if run.simulated else "logged" if run.world == UNKNOWN_WORLD else "measured"
+    return "simulated" if run.simulated else "logged" if run.world == NOT_STORED else "measured"
 
 
 def _fields(fields: Mapping[str, Any]) -> str:
