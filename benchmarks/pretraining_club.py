@@ -21,6 +21,7 @@ With `--decision`, the members have the `MIXED_SPEEDS` of the card in turn. One 
 from __future__ import annotations
 
 import argparse
+import gc
 import math
 import sys
 import time
@@ -152,6 +153,7 @@ def decision_s(members: int, hosted: Arrangement) -> float:
         )
         for peer, share in zip(sorted(peers), cycle(MIXED_SPEEDS))
     }
+    gc.collect()  # of the planner's objects
     began = time.process_time()
     ReplicaRules(hosted.job, hosted.plan).choose(reports, None)
     return time.process_time() - began

@@ -34,6 +34,7 @@ class ParamSlice:
     dim: int = 0
     start: int = 0
     stop: int | None = None  # None: to the end
+    update_flops: float = 0.0  # of the optimizer's matrix products in a step
 
     @property
     def numel(self) -> int:
@@ -67,6 +68,10 @@ class BlockSpec:
     @property
     def dtype(self) -> str:
         return self.slices[0].dtype
+
+    @property
+    def update_flops(self) -> float:
+        return sum(piece.update_flops for piece in self.slices)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -264,6 +264,10 @@ class World(Protocol):
     @property
     def received_bytes(self) -> int: ...
 
+    def spent_s(self, lane: Lane, label: str | None = None) -> float:
+        """The seconds of all finished computations on `lane`, or of those with this `Work.label`."""
+        ...
+
     async def regroup(self, t: int) -> Members:
         """The members from step `t` on, the same on every peer. All call this before each step, with no messages in
         flight to peers that may have left.

@@ -124,7 +124,7 @@ class BaseMixing:
             timing: returned instead in a timing-only simulation.
         """
         local_step = self.context.local_step
-        work = Work("update", touched_bytes=block.update_bytes + vectors * block.nbytes, lane="update")
+        work = update_work([block], vectors=vectors)
         if local_step is None:
             return await self.world.run(partial(_step, block, base, scale, then), work, timing=cast(T, timing))
         if callable(base):
@@ -153,7 +153,14 @@ class BaseMixing:
             for block in blocks:
                 block.step(scale=scale)
 
-        await self.world.run(step_all, Work("update", touched_bytes=sum(b.update_bytes for b in blocks), lane="update"))
+        await self.world.run(step_all, update_work(blocks))
+
+
+def update_work(blocks: Sequence[Block], *, steps: int = 1, vectors: float = 0.0) -> Work:
+    """So many `steps` of the optimizer on each of `blocks`, which also read or write `vectors` of its size."""
+    touched = sum(steps * block.update_bytes + vectors * block.nbytes for block in blocks)
+    flops = steps * sum(block.spec.update_flops for block in blocks)
+    return Work("update", flops=flops, touched_bytes=touched, lane="update")
 
 
 def _step[T](block: Block, base: Tensor | Callable[[], Tensor] | None, scale: float, then: Callable[[], T]) -> T:

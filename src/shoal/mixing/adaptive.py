@@ -53,7 +53,7 @@ from torch import Tensor
 from shoal.compress import parse
 from shoal.core.state import Block
 from shoal.core.world import Key, Task
-from shoal.mixing._base import BaseMixing, options_of
+from shoal.mixing._base import BaseMixing, options_of, update_work
 from shoal.mixing._deltas import StreamedDeltas
 from shoal.mixing._encoding import CodecName, FeedbackOptions
 from shoal.mixing._lookups import add_lookups, sends_head_early
@@ -183,7 +183,8 @@ class Adaptive(BaseMixing):
         self._sent_at[block.key] = t
         if total is not None:
             await self._clip(block, total, t - 1)
-        await self.compute("update", partial(self._step_ahead, block), 2.0 * block.update_bytes + 4.0 * block.nbytes)
+        await self.world.run(partial(self._step_ahead, block), update_work([block], steps=2, vectors=4.0))
+        self.guard.flush()
 
     async def end(self, t: int) -> None:
         await self._spares.end(t)

@@ -27,6 +27,7 @@ class Sizes:
     def __init__(self, blocks: Sequence[BlockSpec]) -> None:
         self.blocks = blocks
         self.numel = sum(piece.numel for spec in blocks for piece in spec.slices)
+        self.update_flops = sum(spec.update_flops for spec in blocks)
         self._known: dict[str, list[int]] = {}
         self._totals: dict[str, int] = {}
 
@@ -88,8 +89,9 @@ class Group:
     Args:
         shares: the workers' samples in it.
         stride: the job's steps that these make up.
-        compute_s: the passes of the slowest worker.
+        compute_s: the passes and the update of the slowest worker.
         last_pass_s: the shortest of the workers' last passes, during which their sums begin.
+        update_s, spares_update_s: the longest update of a worker, and of a spare.
     """
 
     sizes: Sizes
@@ -98,6 +100,8 @@ class Group:
     stride: float
     compute_s: float
     last_pass_s: float
+    update_s: float = 0.0
+    spares_update_s: float = 0.0
 
 
 class Hop:

@@ -38,6 +38,8 @@ LONG_MARGIN = 1.1
 """The further gain for `LONG_PERIODS`, whose prices rest on few runs. One slow member does not justify them."""
 LINK_LOAD = 0.9
 """The share of a link that deltas may fill; the rest is for headers, other messages and errors of measurement."""
+LATE_UPDATES = 2
+"""With late gradients a member applies the last sum, and then steps ahead with its own gradient."""
 CODING_PASSES = 16
 """A round reads or writes its piece of the parameters about so many times, whatever the size of the group."""
 
@@ -171,7 +173,11 @@ class Gradients(Method):
         sum_s = self.hops * hop.latency_s + exposed_s + (0.0 if is_one_machine else _collecting_s(network, group.sizes))
         busy_s = self.busy_s(group)
         slowed_s = group.compute_s + total * hop.handling_byte_s * self.hops / chunks
-        return max(slowed_s, sum_s, busy_s) if self.late else max(slowed_s + sum_s, busy_s)
+        if self.late:
+            return max(
+                slowed_s + (LATE_UPDATES - 1) * group.update_s, sum_s, busy_s, LATE_UPDATES * group.spares_update_s
+            )
+        return max(slowed_s + sum_s, busy_s, group.spares_update_s)
 
     def busy_s(self, group: Group) -> float:
         hop = _summing_hop(group.network)

@@ -16,7 +16,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from statistics import median
+from itertools import accumulate
+from statistics import fmean, median
 
 from shoal.core.world import Peer
 from shoal.mixing.group_links import ALIKE, Group
@@ -98,7 +99,11 @@ class SubsetSearch(ABC):
 
     @abstractmethod
     def seconds(self, peer: Peer, samples: int) -> float:
-        """The time in which a replica computes these samples of a step."""
+        """The time in which a replica computes these samples of a step, with its `update_s`."""
+
+    def update_s(self, peer: Peer) -> float:
+        """The part of a replica's step that does not depend on its share."""
+        return 0.0
 
     @abstractmethod
     def link(self, sender: Peer, receiver: Peer) -> tuple[float, float]:
@@ -174,7 +179,7 @@ class SubsetSearch(ABC):
             return {peer: each + (place < rest) for place, peer in enumerate(sorted(workers))}
         single_s = max((self.seconds(peer, 1) for peer in workers if self._has_fixed_cost(peer)), default=0.0)
         free_s = (1 + self.dead_band) * single_s
-        sure_s = (batch - len(workers)) / sum(map(self.speed_of, workers))  # no division takes less
+        sure_s = self._shared_s(workers, batch - len(workers))
         shares = {peer: self._samples_within(peer, sure_s) if sure_s > free_s else 1 for peer in workers}
 
         def with_one_more(peer: Peer) -> tuple[float, int, Peer]:
@@ -200,15 +205,22 @@ class SubsetSearch(ABC):
         """The steps that so many `effective_members` need for the progress of one exact step, in a run of `steps`."""
         return method.steps_per_exact_step(workers=members, steps=steps, all_weights=self.all_weights)
 
+    def _shared_s(self, workers: Sequence[Peer], samples: int) -> float:
+        """The least time in which any of `workers` compute these samples, if those could be divided at will."""
+        members = sorted((self.update_s(peer), self.speed_of(peer)) for peer in workers)
+        forgone = accumulate(update_s * speed for update_s, speed in members)
+        speeds = accumulate(speed for _, speed in members)
+        return min((samples + lost) / speed for lost, speed in zip(forgone, speeds, strict=True))
+
     def _samples_within(self, peer: Peer, seconds: float) -> int:
         """The most samples that a replica computes in this time, but at least one."""
-        samples = max(1, int(seconds * self.speed_of(peer)))
+        samples = max(1, int((seconds - self.update_s(peer)) * self.speed_of(peer)))
         while samples > 1 and self.seconds(peer, samples) > seconds:
             samples -= 1
         return samples
 
     def _has_fixed_cost(self, peer: Peer) -> bool:
-        return not math.isclose(self.seconds(peer, 1) * self.speed_of(peer), 1.0)
+        return not math.isclose(self.seconds(peer, 1), self.update_s(peer) + 1 / self.speed_of(peer))
 
     def _divisions(self, trials: Iterable[Trial]) -> Iterator[tuple[float, Shares]]:
         """The shares that are tried, each after a rank that neither they nor later ones can beat."""
@@ -219,10 +231,11 @@ class SubsetSearch(ABC):
         for workers in subsets:
             speeds = [self.speed_of(peer) for peer in workers]
             shared_s = self.batch / sum(speeds)
+            update_s = fmean([*map(self.update_s, workers)], speeds)
             members = round(effective_members(speeds))
             single_s = max(self.seconds(peer, 1) for peer in workers)
             for stride in self._strides(workers, growth):
-                least_s = max(shared_s, single_s / stride) * self._least_factor(members, stride)
+                least_s = max(shared_s + update_s / stride, single_s / stride) * self._least_factor(members, stride)
                 yield least_s * size_margin(len(workers)), workers, stride
 
     def _least_factor(self, members: float, stride: float) -> float:

@@ -10,8 +10,8 @@ Hidden matrices are the weights of linear and convolutional layers, except the h
 model's repeated blocks. A run says what it has found. Embeddings and the head may have their own learning rates; their
 weight decay follows the job's rate.
 
-Muon keeps two vectors per parameter. Each step costs 10·r²·(2R + r) FLOPs per r × R matrix, r ≤ R, which plans
-ignore. Use it with an algorithm that averages gradients or parameters, such as `all-reduce`, `gossip`, `local-sgd` or
+Muon keeps two vectors per parameter. Each step costs 10·r²·(2R + r) FLOPs per r × R matrix, r ≤ R, on every
+worker. Use it with an algorithm that averages gradients or parameters, such as `all-reduce`, `gossip`, `local-sgd` or
 `diloco`.
 
 Sources: Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024; "Muon is Scalable for LLM
@@ -150,6 +150,12 @@ def orthogonal(matrix: Tensor) -> Tensor:
         square = x @ x.T
         x = torch.addmm(x, torch.addmm(square, square, square, beta=b, alpha=c), x, beta=a)
     return (x.T if tall else x).to(matrix.dtype)
+
+
+def matrix_flops(rows: int, columns: int) -> float:
+    """The FLOPs of the step of one hidden matrix, which plans count."""
+    short, long = sorted((rows, columns))
+    return 2.0 * ITERATIONS * short**2 * (2 * long + short)
 
 
 strategy = strategy_of(Muon)

@@ -9,13 +9,15 @@ from dataclasses import replace
 from torch import nn
 
 from shoal.core.graph.opgraph import LinearMap, OpGraph
-from shoal.core.plan import BlockSpec, Experts, Route, Segment
+from shoal.core.plan import BlockSpec, Experts, ParamSlice, Route, Segment
 from shoal.core.state.layout import block_bytes, plan_blocks
+from shoal.core.state.matrices import divide
 from shoal.job import Job
 from shoal.planners import sync
 from shoal.planners._factors import by_input
 from shoal.planners._pages import pages_of
 from shoal.planners._protocol import Problem
+from shoal.utils import registry
 
 
 def in_blocks(
@@ -65,7 +67,18 @@ def in_blocks(
 def blocks_of(
     job: Job, model: nn.Module, order: Sequence[str], group_of: Callable[[str], Hashable]
 ) -> tuple[BlockSpec, ...]:
-    return plan_blocks(model, order, bucket_bytes=job.mixing.bucket_bytes, decay_of=sync.has_decay, group_of=group_of)
+    specs = plan_blocks(model, order, bucket_bytes=job.mixing.bucket_bytes, decay_of=sync.has_decay, group_of=group_of)
+    matrix_flops = getattr(registry.load("optim", job.optimizer.name), "matrix_flops", None)
+    if matrix_flops is None:
+        return specs
+    hidden = divide(model).hidden
+
+    def counted(piece: ParamSlice) -> ParamSlice:
+        if piece.name not in hidden or not piece.numel:
+            return piece
+        return replace(piece, update_flops=matrix_flops(piece.shape[0], piece.numel // piece.shape[0]))
+
+    return tuple(replace(spec, slices=tuple(map(counted, spec.slices))) for spec in specs)
 
 
 def with_pages(problem: Problem, route: Route, blocks: Sequence[BlockSpec], model: nn.Module) -> Route:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 import math
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -60,6 +61,8 @@ class Trace:
         self.spans: list[Span] = []
         self.events: list[Event] = []
         self.dropped = 0
+        self.spent_s = defaultdict[tuple[str, str], float](float)
+        """Lane and name → the seconds of all such spans, kept or not."""
         self._limit, self._on_event = span_limit, on_event
         self._window, self._every = 0, 1
         """The current window; one window in `_every` is kept."""
@@ -67,6 +70,7 @@ class Trace:
         """The number of each kept window, and its first index in `spans`."""
 
     def span(self, span: Span) -> None:
+        self.spent_s[span.lane, span.name] += span.stop - span.start
         if len(self.spans) >= self._limit:
             self._thin_out()
         if len(self.spans) < self._limit and self._window % self._every == 0:

@@ -6,7 +6,9 @@ from itertools import pairwise
 from random import Random
 
 import pytest
+import torch
 from pydantic import TypeAdapter
+from torch.utils.flop_counter import FlopCounterMode
 
 from runtime.elastic.test_host_roles import T4, UPLINK, cards
 from runtime.worker.test_adaptive import RUN, plan_of, train
@@ -15,6 +17,8 @@ from runtime.worker.test_pooled_faults import RUN as POOL
 from runtime.worker.test_slow_uplinks import PARAMETERS, STEP_S, WIDER, B, C
 from shoal.analysis.predict.worth import Homes, predict_worth
 from shoal.cluster.cards import ATTAINED, Card
+from shoal.core.state.matrices import divide
+from shoal.optim.muon import orthogonal
 from shoal.runtime.elastic.decision import Role, decide
 from shoal.runtime.elastic.meeting import ROLES, digest
 from shoal.runtime.elastic.replicas.member_state import MemberState
@@ -65,6 +69,25 @@ def test_the_prediction_has_the_roles_and_the_step_time_of_the_run(job, seed):
     worker = next(peer for peer, role in prediction.roles.items() if role is Role.WORKER)
     ends = [event.at for event in events_of(simulation, "step") if event.peer == worker]
     assert (ends[-1] - ends[7]) / (STEPS - 8) == pytest.approx(prediction.step_s, rel=0.1)
+
+
+def test_muons_products_count_in_the_plan_the_prediction_and_the_simulation(job):
+    job = job.with_values({"optimizer.name": "muon", "run.steps": 6})
+    homes = Homes(job, UPLINK)
+    card = CARDS[-1]
+    host = homes.alone(card, job.model.adapt.frozen)
+    with FlopCounterMode(display=False) as counter:
+        for piece in (piece for block in host.plan.blocks for piece in block.slices):
+            if piece.name in divide(homes.arranger.model).hidden:
+                orthogonal(torch.ones(piece.shape, device="meta"))
+    assert sum(block.update_flops for block in host.plan.blocks) == counter.get_total_flops()
+
+    step_s = predict_worth(job, [card, card], UPLINK, may_quantise=False).alone_s
+    simulation = Simulation(homes.cluster([card]), open=True, numeric=False)
+    simulation.run(lambda world: work(world, host.job, host.plan))
+    *_, before, last = events_of(simulation, "step")
+    assert step_s > 1.2 * STEP_S
+    assert last.at - before.at == pytest.approx(step_s, rel=0.03)
 
 
 @pytest.mark.parametrize("seed", some(range(50), 1))

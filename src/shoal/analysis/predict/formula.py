@@ -156,6 +156,7 @@ class _Worker:
     def __init__(self, work: Workload, peer: Peer, noise: Jitter) -> None:
         self.parts, self.micros, self._factor = work.parts, work.micros[peer], noise.factors(peer)
         self._touch = 1.0 / work.touch_bytes_per_s[peer]
+        self._products_s = sum(part.update_flops for part in work.parts) / work.cluster.device(peer).flops
         self.begun = self.computed = self.sent = 0.0
         self.ready: list[float] = []
 
@@ -183,7 +184,8 @@ class _Worker:
 
     def update(self, may: float) -> None:
         """Update all buckets from time `may`. The next step starts when both this and the compute have ended."""
-        self.begun = max(self.computed, may + sum(self.touch(part.update_bytes) for part in self.parts))
+        update_s = max(self._products_s, sum(self.touch(part.update_bytes) for part in self.parts))
+        self.begun = max(self.computed, may + update_s)
 
 
 def _all_reduce(work: Workload, workers: Mapping[Peer, _Worker], roads: TransferModel) -> None:

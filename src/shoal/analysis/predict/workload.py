@@ -29,6 +29,7 @@ class Part:
     x_bytes: int
     sum_bytes: int
     update_bytes: float
+    update_flops: float = 0.0
 
     @classmethod
     def of(cls, block: Block) -> Part:
@@ -40,6 +41,7 @@ class Part:
             x_bytes=block.nbytes,
             sum_bytes=block.numel * block.g.element_size(),
             update_bytes=block.update_bytes,
+            update_flops=block.spec.update_flops,
         )
 
 

@@ -305,7 +305,7 @@ class _ReplayedCost(PassCost):
     replica: Replica
 
     def seconds(self, samples: float, passes: int | None = None) -> float:
-        return self.replica.seconds(samples)
+        return self.replica.seconds(samples) - self.replica.update_s
 
 
 def _compute(peer: Peer, alone: Arrangement) -> Compute:
@@ -313,7 +313,12 @@ def _compute(peer: Peer, alone: Arrangement) -> Compute:
     cost = _ReplayedCost(sample_s=1 / replica.speed, micro=alone.job.batch.size, replica=replica)
     memory_byte_s = 1 / replica.device.memory_bandwidth_bytes_per_s
     return Compute(
-        machine=peer, speed=cost.speed, pass_cost=cost, micro=alone.job.batch.micro, memory_byte_s=memory_byte_s
+        machine=peer,
+        speed=cost.speed,
+        pass_cost=cost,
+        micro=alone.job.batch.micro,
+        update_s=replica.update_s,
+        memory_byte_s=memory_byte_s,
     )
 
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from shoal.core.world import Peer
+from shoal.runtime.elastic.pace import Pace
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,6 +58,14 @@ class EpochForecast(ABC):
     @abstractmethod
     def gain_with_links(self, factor: float) -> float:
         """How many times faster the run could be on links that are `factor` times as fast."""
+
+    def gain_with_update(self, peer: Peer, update_s: float) -> float:
+        """As `gain_with_speeds`, if that member's update takes this long; 0.0 stands for an unknown time."""
+        return 1.0
+
+    def changes_at(self, pace: Pace, done: int) -> bool:
+        """Whether a new decision would differ, now that `done` steps are done, if all had this member's `pace`."""
+        return False
 
     def slack_s(self) -> float:
         """The time that this member, as a spare, may compute without delaying a step."""

@@ -4,6 +4,8 @@ Shares, cuts and codecs are fixed for an epoch. The monitor compares what it see
 
 * **Speeds.** It asks for an epoch at once if a step takes several times too long, and otherwise when the rest of the
   run repays it. A member without samples computes a few now and then, to notice that it has become faster.
+* **Steps.** Two workers ask for an epoch if they stay so much longer than predicted that the run may be faster
+  without a member, or if a member that was left out for that is due to return.
 * **Links.** They are measured again if they delay step after step. No wait shows that a link has become faster, so a
   run that would gain from that tests it now and then. `StallWatch` ends waits that cannot be afforded.
 
@@ -26,6 +28,7 @@ from shoal.runtime.elastic.forecast import EpochForecast
 from shoal.runtime.elastic.known_links import KnownLinks
 from shoal.runtime.elastic.link_tests import MAX_PING_BYTES, LastingDelay, LinkTests
 from shoal.runtime.elastic.links import SMALL_GROUP, slow_paths
+from shoal.runtime.elastic.pace import PaceMeter, StepTime, retry_s
 from shoal.runtime.elastic.reports import Reports
 from shoal.runtime.elastic.speed import SUDDEN, SpeedMeter
 from shoal.runtime.elastic.stalls import LONGEST_STALL_S, STALL_S, StallLimits, StallWatch
@@ -100,6 +103,8 @@ class Monitor:
         self._first_step = 0
         self._began = 0.0
         self._probe_at = 0.0
+        self._updated_at = 0.0
+        self._update_tries = 0
         self._tested_at = 0.0
         self._could_gain: bool | None = None
         self._behind_slow_paths: list[Peer] = []
@@ -172,6 +177,7 @@ class Monitor:
         self.links.is_outdated = self._tests.was_slow = False
         self._delayed.clear()
         self._durations.clear()
+        self.speed.steps = PaceMeter()
         if forecast is not None:
             self._lasting_delay = LastingDelay(forecast.step_s, len(self._successors))
         if forecast is not None and self._follows_links:
@@ -226,7 +232,12 @@ class Monitor:
 
     # --------------------------------------------------------------------------------------------------------- speeds
 
-    def after_step(self, done: int, *, waiting_s: float) -> None:
+    def updated(self, seconds: float) -> None:
+        """Record the time of an optimizer's step."""
+        self.speed.updates.append(seconds)
+        self._updated_at = self._world.now()
+
+    def after_step(self, done: int, time: StepTime, *, waiting_s: float) -> None:
         """Judge speeds and links after a step, in which this member has waited for `waiting_s` instead of computing."""
         now = self._world.now()
         self._durations.append(0.0 if self._tests.was_slow else now - self._stalls.progress_at)
@@ -237,6 +248,7 @@ class Monitor:
             self.renew("this member's speed is known")
         if round(done / (1 if self._forecast is None else self._forecast.stride)) % 3 == 1:
             self.judge_own_speed(done)
+        self._judge_pace(done, time)
         if (forecast := self._active_forecast) is not None and self._follows_links:
             self._judge_links(forecast, waiting_s)
         elif forecast is not None and self.links.measures and forecast.flows > 1:  # nobody waits yet for a late spare
@@ -255,8 +267,26 @@ class Monitor:
         return forecast if forecast is not None and forecast.is_compared else None
 
     def judge_own_speed(self, done: int) -> None:
-        if self._forecast_if_compared is not None and self.speed.samples_per_s:
-            self.judge_speeds(done, {self._world.me: self.speed.samples_per_s})
+        """No probe times an update, so a member that takes none forgets its time in the end, and is tried again."""
+        if (forecast := self._forecast_if_compared) is None or not self.speed.samples_per_s:
+            return
+        is_outdated = self._world.now() > self._updated_at + retry_s(forecast.step_s, self._update_tries)
+        if is_outdated and self.speed.updates and self._world.me not in self._workers:
+            self.speed.updates.clear()
+            self._update_tries += 1
+        self.judge_speeds(done, {self._world.me: self.speed.samples_per_s})
+
+    def _judge_pace(self, done: int, time: StepTime) -> None:
+        """One worker would not do: it takes its own work for that of all."""
+        forecast = self._forecast_if_compared
+        if forecast is None or not self._can_measure(forecast):
+            return
+        window_s = self._speed_backoff * PATIENCE * self._agreement_s
+        meter = self.speed.steps
+        is_known = meter.record(time, steps=self._speed_backoff * forecast.bundle, seconds=window_s)
+        is_due = is_known and self._world.me in self._workers[:2] and forecast.seconds(self.steps - done) > window_s
+        if is_due and forecast.changes_at(meter.pace, done):
+            self.renew(f"steps take {meter.pace.step_s:.3g} s, so other members should train")
 
     def judge_speeds(self, done: int, speeds: Mapping[Peer, float]) -> None:
         """Ask for an epoch if these `speeds` have already cost as much as moving, and the rest of the run repays it."""
@@ -264,7 +294,7 @@ class Monitor:
         elapsed_s = self._world.now() - self._began
         if forecast is None or elapsed_s < self._speed_backoff * PATIENCE * self._agreement_s:
             return
-        gain = forecast.gain_with_speeds(speeds)
+        gain = max(forecast.gain_with_speeds(speeds), forecast.gain_with_update(self._world.me, self.speed.update_s))
         lost_share = 1 - 1 / gain
         step_s = max(forecast.seconds(1), elapsed_s / max(1, done - self._first_step))
         saved_s = lost_share * (self.steps - done) * step_s

@@ -1,7 +1,7 @@
 """Keeps the members of an elastic run finishing their steps together, where a step is divided by cost.
 
-After its passes each member tells the others how fast it has computed. The message travels with the last gradients, so
-it adds no wait, and all members divide the next step by the same smoothed speeds.
+After its passes each member tells the others how fast it has computed, counting its last update. The message travels
+with the last gradients, so it adds no wait, and all members divide the next step by the same smoothed speeds.
 """
 
 from __future__ import annotations
@@ -40,9 +40,12 @@ class Rebalancing(StepHook):
         self._send = Sending(trainer.world)
         self._speed = torch.zeros(1, dtype=torch.float64)
         self._steps = 0
+        self._updating_s = self._world.spent_s("update", "update")
 
     async def after_passes(self, t: int, samples: float, clock: Sequence[float]) -> None:
-        seconds = clock[-1] - clock[0]
+        updating_s = self._world.spent_s("update", "update")
+        seconds = clock[-1] - clock[0] + updating_s - self._updating_s
+        self._updating_s = updating_s
         self._speed = torch.tensor([samples / seconds if seconds > 0 else 0.0], dtype=torch.float64)
         self._send = Sending(self._world)
         for peer in self._members:

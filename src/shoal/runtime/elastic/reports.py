@@ -16,7 +16,7 @@ from shoal.core.state.best import Best, latest
 from shoal.core.state.soundness import Verdict
 from shoal.core.world import Peer
 from shoal.runtime.loop.attendance import Attendance
-from shoal.runtime.loop.settings import Order, Revision
+from shoal.runtime.loop.settings import Revision
 
 UNMEASURED_LINK = (0.1, 1e6)
 """The latency in seconds and the bytes per second that are assumed for an unmeasured link."""
@@ -33,6 +33,8 @@ class Compute:
         is_rough: that speed varies with the samples, as when the model generates answers.
         pass_cost: as it was when it was measured; None: its time is proportional to its samples.
         micro: micro-batch size.
+        update_s: its time for the optimizer's step, whatever its share; 0.0 if unknown.
+        step_s, other_s: its `Pace` in the last epoch.
         byte_s: the computing time that it loses for each byte that it sends or receives.
         memory_byte_s: its time for a byte of its device's memory; 0.0 if unknown.
         exchange_s: its time for passing all weights to and from a script that computes its steps.
@@ -45,6 +47,9 @@ class Compute:
     is_rough: bool = False
     pass_cost: PassCost | None = None
     micro: int = 1
+    update_s: float = 0.0
+    step_s: float = 0.0
+    other_s: float = 0.0
     byte_s: float = 0.0
     memory_byte_s: float = 0.0
     exchange_s: float = 0.0
@@ -93,7 +98,6 @@ class MemberProgress:
         evaluation: the fields of the final model's ``eval`` report, if it has that model and knows them.
         settled: the final model needs no further evaluation or checkpoint for its sake.
         revision: its version of the run's settings.
-        order: its user's request to change them. Only a host's counts.
         verdict: what it knows of the model's soundness.
     """
 
@@ -115,7 +119,6 @@ class MemberProgress:
     evaluation: Mapping[str, Any] = field(default_factory=dict[str, Any])
     settled: bool = False
     revision: Revision | None = None
-    order: Order | None = None
     verdict: Verdict = field(default_factory=Verdict)
 
 
@@ -248,8 +251,11 @@ def problem_with(report: MemberReport[Any], others: list[Peer]) -> str:
         return "a link without bandwidth"
     if not all(interval_s > 0 for interval_s in report.progress.lapses.values()):
         return "an impossible interval between failures"
-    if not 0 <= report.compute.exchange_s < math.inf:
+    compute = report.compute
+    if not 0 <= compute.exchange_s < math.inf:
         return "an impossible time of a copy"
+    if not all(0 <= seconds < math.inf for seconds in (compute.update_s, compute.step_s, compute.other_s)):
+        return "an impossible time of a step"
     cost = report.compute.pass_cost
     if cost is not None and not (cost.is_plausible and report.compute.speed > 0):
         return "an impossible time of a pass"

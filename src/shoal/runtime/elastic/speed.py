@@ -1,4 +1,4 @@
-"""How fast a member of an elastic run computes, from the timings of its latest passes.
+"""How fast a member of an elastic run computes, from the timings of its latest passes and updates.
 
 The fixed cost of a pass is measured once. Later timings only scale all its parts alike, so a core whose speed varies
 does not change their proportions.
@@ -7,10 +7,11 @@ does not change their proportions.
 from __future__ import annotations
 
 from collections import deque
-from statistics import median
+from statistics import median, median_low
 from typing import NamedTuple
 
 from shoal.cluster.pass_cost import PassCost
+from shoal.runtime.elastic.pace import PaceMeter
 from shoal.runtime.elastic.reports import Compute
 
 RECENT = 9
@@ -38,6 +39,15 @@ class SpeedMeter:
         """Whether `pass_cost` has been measured."""
         self.is_overdue = False
         """Whether the passes of a step of this epoch have taken far too long."""
+        self.updates = deque[float](maxlen=RECENT)
+        """The seconds of the latest updates."""
+        self.steps = PaceMeter()
+        """Of this epoch."""
+
+    @property
+    def update_s(self) -> float:
+        """The usual time of an update, to a microsecond; 0.0 if unknown. The first also allocates, so it takes two."""
+        return round(median_low(self.updates), 6) if len(self.updates) > 1 else 0.0
 
     @property
     def samples_per_s(self) -> float:
@@ -62,7 +72,10 @@ class SpeedMeter:
 
     def report(self) -> Compute:
         """The measurements for this member's report."""
-        return Compute(speed=self.samples_per_s, pass_cost=self.pass_cost)
+        step_s, other_s = self.steps.pace
+        return Compute(
+            speed=self.samples_per_s, pass_cost=self.pass_cost, update_s=self.update_s, step_s=step_s, other_s=other_s
+        )
 
     def seconds(self, samples: float) -> float:
         """The expected time for `samples`, once there is a timing."""

@@ -1,4 +1,4 @@
-"""Times the passes of Shoal's own trainer: those of its steps, and probes whose gradients are discarded."""
+"""Times Shoal's own trainer: the parts of its steps, and probes whose gradients are discarded."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 
 from shoal.cluster.pass_cost import PassCost, Timing
+from shoal.mixing.prices import LATE_UPDATES
 from shoal.runtime.elastic.monitor import Monitor
+from shoal.runtime.elastic.pace import StepTime
 from shoal.runtime.elastic.speed import SpeedMeter
 from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.step.trainer import StepHook, Trainer
@@ -35,6 +37,10 @@ class StepBoundaries(StepHook):
         self._pipeline = trainer.pipeline
         self._is_stage = trainer.plan.pipelined
         self._monitor = monitor
+        self._ended_at = trainer.world.now()
+        self._beside_s = self._spent_beside_passes()
+        self._updating_s = 0.0
+        """The world's totals at the end of the last step, and of the last passes."""
 
     async def admits(self, trainer: Trainer, t: int) -> bool:
         monitor = self._monitor
@@ -51,6 +57,7 @@ class StepBoundaries(StepHook):
         return self._monitor.computing(samples)
 
     async def after_passes(self, t: int, samples: float, clock: Sequence[float]) -> None:
+        self._updating_s = self._trainer.world.spent_s("update", "update")
         speed = self._monitor.speed
         passes = max(1, len(clock) - 1)
         speed.record(samples, clock[-1] - clock[0], passes)
@@ -58,10 +65,23 @@ class StepBoundaries(StepHook):
             _count_fixed_costs(self._pipeline, speed.pass_cost, samples, passes)
 
     async def after_step(self, t: int, clock: Sequence[float]) -> None:
-        pipeline = self._pipeline
-        computing_s = pipeline.computed.computing_s if self._is_stage else clock[-1] - clock[0]
-        done = self._trainer.drawn.after_turn(t)
-        self._monitor.after_step(done, waiting_s=pipeline.world.now() - clock[0] - computing_s)
+        """Updates that have overlapped the passes count with those."""
+        world = self._trainer.world
+        now = world.now()
+        update_s = max(0.0, min(now - clock[-1], world.spent_s("update", "update") - self._updating_s))
+        if update_s:
+            traits = self._trainer.mixing.traits
+            self._monitor.updated(update_s / (LATE_UPDATES if traits.lags and traits.gradients else 1))
+        beside_s = self._spent_beside_passes()
+        other_s = max(0.0, beside_s - self._beside_s - update_s)
+        time = StepTime(gap_s=max(0.0, clock[0] - self._ended_at), step_s=now - clock[0], other_s=other_s)
+        self._ended_at = now
+        self._beside_s = beside_s
+        computing_s = self._pipeline.computed.computing_s if self._is_stage else clock[-1] - clock[0] + update_s
+        self._monitor.after_step(self._trainer.drawn.after_turn(t), time, waiting_s=time.step_s - computing_s)
+
+    def _spent_beside_passes(self) -> float:
+        return self._trainer.world.spent_s("update") + self._trainer.world.spent_s("serve")
 
 
 class Probes:

@@ -9,7 +9,7 @@ import math
 import warnings
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, cached_property
 
 from shoal.cluster import Cluster, Device
 from shoal.core import loading
@@ -52,6 +52,16 @@ class Replica:
         """Samples per second, if it computes the whole batch."""
         return self._job.batch.size / self.seconds(self._job.batch.size)
 
+    @cached_property
+    def update_s(self) -> float:
+        """The optimizer's matrix products. Its memory traffic counts only if it is offloaded, and thus slow."""
+        plan = self._plan
+        seconds = sum(block.update_flops for block in plan.blocks) / self.device.flops
+        if self.device.name in offloading_devices(plan):
+            elements = sum(piece.numel for block in plan.blocks for piece in block.slices)
+            seconds += elements * plan.costs.update_bytes_per_element / self.device.update_bandwidth_bytes_per_s
+        return seconds
+
     def passes(self, samples: float) -> float:
         """The mean number of passes for these samples."""
         return passes_per_step(self._job, self._plan, self.device.name, self.device.kind, samples)
@@ -75,14 +85,10 @@ class Replica:
         return seconds + skipped * (self._replayed_s(*full) - self._replayed_s(*full[1:]))
 
     def _replay(self, *sizes: float) -> float:
-        """A step with micro-batches of these sizes. Its update counts if it is offloaded, and thus slow."""
+        """A step with micro-batches of these sizes, and its update."""
         plan = self._plan
         (segment,) = plan.route_of(self.device.name).segments
-        seconds = sum(micro_batch_seconds(self.device, plan, segment, sizes, self._micro, fill=self._fill))
-        if self.device.name in offloading_devices(plan):
-            elements = sum(piece.numel for block in plan.blocks for piece in block.slices)
-            seconds += elements * plan.costs.update_bytes_per_element / self.device.update_bandwidth_bytes_per_s
-        return seconds
+        return sum(micro_batch_seconds(self.device, plan, segment, sizes, self._micro, fill=self._fill)) + self.update_s
 
 
 @dataclass(frozen=True, slots=True)

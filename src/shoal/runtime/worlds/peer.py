@@ -133,6 +133,10 @@ class PeerWorld(ABC):
     def bypass(self, peers: Sequence[Peer], voters: Sequence[Peer]) -> bool:
         return self.roster is not None and self.roster.bypass(peers, voters)
 
+    def spent_s(self, lane: str, label: str | None = None) -> float:
+        spent = self._trace.spent_s
+        return sum(seconds for (own, name), seconds in spent.items() if own == lane and label in (None, name))
+
     def tolerate(self, silence_s: float) -> None:
         self.tolerated_s = silence_s
 

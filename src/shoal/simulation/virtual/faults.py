@@ -166,7 +166,19 @@ class FullDisk:
     seconds: float
 
 
-Fault = Crash | Freeze | Delay | Leave | Join | Arrive | Router | Part | Partition | Strain | FullDisk
+@dataclass(frozen=True, slots=True)
+class Slowdown:
+    """From `at` for `seconds`, the computations of `peer` with this `label` take `byte_s` more for each byte that they
+    touch. By default those are its optimizer's steps."""
+
+    peer: str
+    byte_s: float
+    at: float = 0.0
+    seconds: float = math.inf
+    label: str = "update"
+
+
+Fault = Crash | Freeze | Delay | Leave | Join | Arrive | Router | Part | Partition | Strain | FullDisk | Slowdown
 
 
 def epochs(peers: Iterable[Peer], planned: Iterable[Fault]) -> list[Members]:

@@ -46,12 +46,13 @@ from shoal.simulation.virtual.faults import (
     Jitter,
     Partition,
     Sleep,
+    Slowdown,
     Strain,
     epochs,
 )
 from shoal.simulation.virtual.link_failures import LinkFailures
 from shoal.simulation.virtual.membership import SimulatedMembership
-from shoal.simulation.virtual.speed import Seconds, Speed
+from shoal.simulation.virtual.speed import Seconds, Speed, slowed
 from shoal.simulation.virtual.wire import Wire
 from shoal.simulation.virtual.worker import SimulatedWorker
 from shoal.simulation.virtual.world import Shared, VirtualWorld
@@ -270,6 +271,7 @@ class _Run[T](Shared):
         address = Address(peer, inbox, trace, sleep, disk=disk)
         factor = simulation.jitter.factors(peer)
         seconds: Seconds = Speed(device, trace, factor, blocks_below=peer in simulation.blocks_below)
+        seconds = slowed(seconds, [f for f in faults if isinstance(f, Slowdown) and f.peer == peer])
         if peer in simulation.paces:
             seconds = simulation.paces[peer](seconds)
         fuzz = Random(derive(simulation.network_seed, "fuzz", peer)).random if simulation.fuzz else None

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from shoal.cluster import Device
 from shoal.core.pass_times import computation_s
 from shoal.core.streaming import below
 from shoal.core.world import Work
 from shoal.memory import Bus
+from shoal.simulation.virtual.faults import Slowdown
 from shoal.utils.trace import Span, Trace
 
 Seconds = Callable[[Work, float], float]
@@ -39,3 +40,13 @@ class Speed:
         for lane, began, ended in made:
             self._trace.span(Span(self._device.name, lane, LABELS[lane], began, ended))
         return end - start
+
+
+def slowed(seconds: Seconds, slowdowns: Sequence[Slowdown]) -> Seconds:
+    """`seconds` for a peer with these `slowdowns`."""
+
+    def longer(work: Work, start: float) -> float:
+        present = (each for each in slowdowns if each.label == work.label and 0 <= start - each.at < each.seconds)
+        return seconds(work, start) + work.touched_bytes * sum(each.byte_s for each in present)
+
+    return longer if slowdowns else seconds

@@ -14,6 +14,25 @@ from shoal.mixing.prices import Deltas, Gradients, Method, method_of
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Delay:
+    """What a member is taken to add to each step; see `shoal.runtime.elastic.replicas.delays`.
+
+    Args:
+        seconds: 0.0 once it has been cleared, or is to be tried again.
+        cost_s: the measured seconds for the progress of one exact step, while it took part.
+        until: the step from which the finding no longer holds.
+        tries: how often it has been suspected.
+        is_cleared: the run was no faster without it.
+    """
+
+    seconds: float
+    cost_s: float
+    until: int
+    tries: int
+    is_cleared: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Choice:
     """A synchronisation algorithm and batch shares, with their predicted times.
 
@@ -25,6 +44,7 @@ class Choice:
         cost_s: predicted seconds for the progress of one exact step, including a share of `setup_s`.
         progress: the fraction of an exact step's progress that each of the job's steps makes.
         setup_s: for how long training waits for the members' states to be made equal.
+        delays: those that its times include, or that keep members out.
     """
 
     shares: Mapping[Peer, int]
@@ -35,6 +55,7 @@ class Choice:
     stride: float = 1
     progress: float = 1.0
     setup_s: float = 0.0
+    delays: Mapping[Peer, Delay] = field(default_factory=dict[Peer, Delay])
 
     @property
     def method(self) -> Method:

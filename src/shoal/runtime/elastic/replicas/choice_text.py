@@ -21,7 +21,7 @@ from shoal.utils.text import MOST_NAMES, clock, names, plural
 ONE_SIDED = 2.0
 """A link is slow in only one direction if the other is this many times as fast."""
 SLOW = 2.0
-"""A link is slow if the workers' usual one is this many times as fast."""
+"""A link or an update is slow if the workers' are this many times as fast."""
 FREE_LINKS = 1000.0
 LOSS_OF_MORE = ", and a larger batch would need more of them for the same loss"
 
@@ -37,6 +37,11 @@ def describe(tuner: Tuner, choice: Choice) -> str:
     if waiting := sorted(tuner.without_data - shares.keys()):
         parts.append(f"no samples for {names(waiting)} until the first shards of the corpus have arrived there")
     idle = [peer for peer in tuner.speeds if peer not in shares and peer not in waiting]
+    if late := [peer for peer in idle if tuner.delay_s([peer])]:
+        until = min(tuner.delays[peer].until for peer in late)
+        delay = f"each step took {clock(tuner.delay_s(late))} longer than predicted"
+        parts.append(f"no samples for {names(late)} until step {until:,}, if that makes the run faster: {delay}")
+    idle = [peer for peer in idle if peer not in late]
     if slow_links := _links_that_exclude(tuner, choice, idle):
         first, *others = slow_links.values()
         link = f"links such as {first}" if others else first
@@ -84,6 +89,11 @@ def _links_that_exclude(tuner: Tuner, choice: Choice, idle: Sequence[Peer]) -> d
 def _idle_reason(tuner: Tuner, choice: Choice, idle: Peer) -> str:
     workers = choice.workers
     batch = sum(choice.shares.values())
+    if tuner.update_s(idle) > max(choice.compute_s / SLOW, SLOW * max(map(tuner.update_s, workers))):
+        update_s = clock(tuner.update_s(idle))
+        return (
+            f"{idle} takes {update_s} for the optimizer's update, and the others {clock(choice.compute_s)} for the step"
+        )
     if _is_limited_by_batch(tuner, choice):
         return f"a step has only {plural(batch, 'sample')}, since batch.size is fixed; set batch.adjustable = true"
     if len(workers) >= batch:

@@ -3,26 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from shoal.core.world import Peer
 from shoal.runtime.elastic.forecast import EpochForecast
+from shoal.runtime.elastic.pace import Pace
 from shoal.runtime.elastic.replicas.assignment import Assignment
 from shoal.runtime.elastic.replicas.choice import Choice
+from shoal.runtime.elastic.replicas.delays import with_delays
 from shoal.runtime.elastic.replicas.tuning import Tuner
 from shoal.runtime.elastic.reports import Compute
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
 
 STREAMING_SLACK = 3
 """The steps for which a spare of streamed deltas may compute. Evaluations and changes of members would wait for it."""
+UPDATE_RESOLUTION = 0.05
+"""Times of an update are alike if they differ by less than this share of a step."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicaForecast(EpochForecast):
-    """The forecast for the `choice` that `tuner` has made."""
+    """The forecast for the `choice` that `tuner` has made. `seniority` is as for `with_delays`."""
 
     tuner: Tuner
     choice: Choice
+    seniority: tuple[Peer, ...]
+    _update_gains: dict[int, float] = field(default_factory=dict[int, float])
 
     @classmethod
     def of(cls, tuner: Tuner, assignment: Assignment, me: Peer, compute: Compute) -> ReplicaForecast:
@@ -31,8 +37,9 @@ class ReplicaForecast(EpochForecast):
         is_compared = len(tuner.speeds) > 1 and me in tuner.speeds
         machines = max(2, len(tuner.by_machine(choice.shares)))
         return cls(
-            tuner=tuner,
+            tuner=replace(tuner, present=choice, delays=choice.delays),
             choice=choice,
+            seniority=assignment.seniority or tuple(filter(None, [assignment.host])),
             step_s=choice.step_s,
             compute_s=choice.compute_s,
             stride=choice.stride,
@@ -52,8 +59,22 @@ class ReplicaForecast(EpochForecast):
         changed = [peer for peer, speed in speeds.items() if abs(speed - known[peer]) > DEAD_BAND * known[peer]]
         return max((self.tuner.gain(self.choice, peer, speeds[peer]) for peer in changed), default=1.0)
 
+    def gain_with_update(self, peer: Peer, update_s: float) -> float:
+        updates = {other: self.tuner.update_s(other) for other in self.tuner.speeds if other != peer}
+        tuner = replace(self.tuner, updates=updates | ({peer: update_s} if update_s else {}))
+        change = int((tuner.update_s(peer) - self.tuner.update_s(peer)) / (UPDATE_RESOLUTION * self.step_s))
+        if change not in self._update_gains:
+            self._update_gains[change] = tuner.gain(self.choice, peer, tuner.speeds[peer]) if change else 1.0
+        return self._update_gains[change]
+
+    def changes_at(self, pace: Pace, done: int) -> bool:
+        paces = dict.fromkeys(self.choice.workers, pace)
+        tuner = with_delays(self.tuner, paces, done=done, seniority=self.seniority)
+        tuner = replace(tuner, steps=tuner.done + tuner.steps - done, done=done)
+        return tuner.delays != self.choice.delays and tuner.choose().shares.keys() != self.choice.shares.keys()
+
     def gain_with_links(self, factor: float) -> float:
-        return self.choice.cost_s / replace(self.tuner, present=self.choice).with_bandwidths(factor).choose().cost_s
+        return self.choice.cost_s / self.tuner.with_bandwidths(factor).choose().cost_s
 
     def slack_s(self) -> float:
         choice = self.choice

@@ -17,8 +17,10 @@ from shoal.mixing.group_rule import MOST_STRIDE
 from shoal.mixing.job_prices import trains_all_weights
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.decision import Decision, LayoutRules, Role
+from shoal.runtime.elastic.pace import Pace
 from shoal.runtime.elastic.replicas.assignment import Assignment, assign, recovery_of, settled
 from shoal.runtime.elastic.replicas.choice_text import describe
+from shoal.runtime.elastic.replicas.delays import with_delays
 from shoal.runtime.elastic.replicas.faulty import (
     faulty_members,
     seniority,
@@ -68,12 +70,14 @@ class ReplicaRules(LayoutRules[MemberState, Assignment]):
         host = self._host(reports)
         finished = bool(final_holders(reports))
         tuner = _after(previous, self.tuner(reports))
+        paces = {peer: Pace(report.compute.step_s, report.compute.other_s) for peer, report in sound.items()}
+        by_seniority = seniority(sound, () if previous is None or previous.order is None else previous.order.seniority)
+        tuner = with_delays(tuner, paces, done=max(state.done for state in states.values()), seniority=by_seniority)
         assignment = assign(states, tuner, steps=0 if finished else self.job.run.steps, host=host)
         if {host, *servers(reports)} & (reports.keys() - assignment.choice.shares.keys()):
             assignment = replace(assignment, hands_over=True)
         if assignment.choice.period:
-            before = () if previous is None or previous.order is None else previous.order.seniority
-            assignment = replace(assignment, seniority=seniority(sound, before))
+            assignment = replace(assignment, seniority=by_seniority)
         continuing = assignment.continuing
         step = max(states[peer].done for peer in continuing)
         if not finished and not has_sites(self.job) and len(continuing) == len(reports):
@@ -165,6 +169,7 @@ class ReplicaRules(LayoutRules[MemberState, Assignment]):
             micro=max(1, min(each.micro for each in computes.values())),
             speeds={peer: each.speed for peer, each in computes.items()},
             costs={peer: each.pass_cost for peer, each in computes.items() if each.pass_cost is not None},
+            updates={peer: each.update_s for peer, each in computes.items() if each.update_s},
             links=self._links(reports),
             fixed=self.job.mixing.extra if self._tunes and is_adaptive(self.job) else None,
             follows_rule=has_rule,

@@ -22,6 +22,7 @@ class StepTimes(SubsetSearch):
     Args:
         speeds: samples per second of each member in full passes, in the order of peers; 0.0: not known.
         costs: of the members whose passes have a fixed cost. They are scaled to `speeds`.
+        updates: member → the seconds of its optimizer's step, where that is known.
         machines: member → its machine, whose uplink it shares; by default each has its own.
         byte_s: member → the computing time that it loses for each byte that it sends or receives.
         memory_byte_s: member → its time for a byte of its memory, where that is known.
@@ -33,6 +34,7 @@ class StepTimes(SubsetSearch):
     speeds: Mapping[Peer, float]
     links: MeasuredLinks
     costs: Mapping[Peer, PassCost] = field(default_factory=dict[Peer, PassCost])
+    updates: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     machines: Mapping[Peer, str] = field(default_factory=dict[Peer, str])
     byte_s: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     memory_byte_s: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
@@ -64,19 +66,32 @@ class StepTimes(SubsetSearch):
         """A member that has not been measured is taken for an average one."""
         return self.speeds[peer] if self.speeds[peer] > 0 else self._usual_speed
 
+    @cached_property
+    def _shortest_update_s(self) -> float:
+        return min(self.updates.values(), default=0.0)
+
+    def update_s(self, peer: Peer) -> float:
+        """One that has not been measured takes as long as the shortest, or as its FLOPs."""
+        if peer in self.updates:
+            return self.updates[peer]
+        return max(self._shortest_update_s, self.sizes.update_flops * self._flop_s([peer]))
+
     def seconds(self, peer: Peer, samples: float) -> float:
         if (seconds := self._seconds.get((peer, samples))) is None:
-            cost = self.costs.get(peer)
-            in_full_passes = cost.seconds(samples) * cost.speed if samples and cost is not None else samples
-            seconds = self._seconds[peer, samples] = in_full_passes / self.speed_of(peer)
+            seconds = self._passes_s(peer, samples) + self.update_s(peer) if samples else 0.0
+            self._seconds[peer, samples] = seconds
         return seconds
+
+    def _passes_s(self, peer: Peer, samples: float) -> float:
+        cost = self.costs.get(peer)
+        return (samples if cost is None else cost.seconds(samples) * cost.speed) / self.speed_of(peer)
 
     def link(self, sender: Peer, receiver: Peer) -> tuple[float, float]:
         return self.links[sender][receiver]
 
     def speeds_with(self, shares: Shares) -> dict[Peer, float]:
         """The samples per second that each member attains with its share, measured or not."""
-        slowed = [peer for peer in self.costs if shares.get(peer)]
+        slowed = [peer for peer, share in shares.items() if share and (peer in self.costs or self.update_s(peer))]
         speeds = {peer: self.speed_of(peer) for peer in self.speeds}
         return speeds | {peer: shares[peer] / self.seconds(peer, shares[peer]) for peer in slowed}
 
@@ -106,7 +121,9 @@ class StepTimes(SubsetSearch):
             shares=[*working.values()],
             stride=max(1.0, sum(working.values()) / self.batch),
             compute_s=self.compute_s(working),
-            last_pass_s=min(self.seconds(peer, (share - 1) % self.micro + 1) for peer, share in working.items()),
+            last_pass_s=min(self._passes_s(peer, (share - 1) % self.micro + 1) for peer, share in working.items()),
+            update_s=max(map(self.update_s, working)),
+            spares_update_s=max(map(self.update_s, shares.keys() - working.keys()), default=0.0),
         )
 
     def _flop_s(self, workers: Iterable[Peer]) -> float:

@@ -1,7 +1,7 @@
 """Chooses which members of an elastic run train, how they synchronise, and each one's share of the batch.
 
-A pure function of measured passes and links. To the search of `shoal.mixing.subsets`, it adds the transfers that must
-come first, and that of the final model to a host on standby. One machine alone is always among the candidates.
+A pure function of measured passes, updates and links. To the search of `shoal.mixing.subsets`, it adds the transfers
+that must come first, and that of the final model to a host on standby. One machine alone is always a candidate.
 
 Once a choice is in force, another must gain more than the noise of the measurements could explain.
 """
@@ -25,7 +25,7 @@ from shoal.mixing.prices import ADAPTIVE, Method, allowed_methods
 from shoal.mixing.subsets import Candidate, Shares, Trial, size_margin
 from shoal.runtime.elastic.lapses import Intervals, lapses_per_s
 from shoal.runtime.elastic.replicas.bases import SNAPSHOT_CODEC
-from shoal.runtime.elastic.replicas.choice import Choice, Holders
+from shoal.runtime.elastic.replicas.choice import Choice, Delay, Holders
 from shoal.runtime.elastic.replicas.step_times import StepTimes
 
 CHANGE_MARGIN = 1.03
@@ -39,6 +39,8 @@ LOST_SHARE = 0.02
 """The most steps, or the largest share of the run, that a change of roles may take from the model."""
 SLOW_PATH = 2.0
 """If a link is so many times slower than most, all members but one of its ends are among the candidates."""
+LONG_SHARE = 0.25
+"""Updates and delays are compared in units of this share of the shortest possible step."""
 FREE_S = 2.0
 """Transfers before the first step may take this long without affecting the choice."""
 
@@ -57,6 +59,7 @@ class Tuner(StepTimes):
         without_data: the members that get no samples, because they have no block of the corpus yet.
         exchange_s: as in `Compute`. Deltas take one piece of it in a step, and a member that is alone none.
         lapses, stall_s: how often the members lose each other, and how long it takes them to notice.
+        delays: what members add to a step beyond all that they report.
     """
 
     fixed: Mapping[str, Any] | None
@@ -71,6 +74,7 @@ class Tuner(StepTimes):
     exchange_s: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     lapses: Intervals = field(default_factory=dict[Peer, dict[Peer, float]])
     stall_s: float = 0.0
+    delays: Mapping[Peer, Delay] = field(default_factory=dict[Peer, Delay])
 
     def choose(self) -> Choice:
         if self.fixed is None:
@@ -78,7 +82,7 @@ class Tuner(StepTimes):
             compute_s = self.compute_s(shares)
             return Choice(shares=shares, options=None, compute_s=compute_s, step_s=compute_s, cost_s=compute_s)
         best = self.best()
-        return self._with_spares(self._priced(best.shares, best.method, best.group))
+        return self._with_spares(self.priced(best.shares, best.method, best.group))
 
     def gain(self, current: Choice, peer: Peer, speed: float) -> float:
         """How many times faster a new choice would be than `current`, now that `peer` has this speed. It is 1 if
@@ -86,7 +90,7 @@ class Tuner(StepTimes):
         tuner = replace(self, speeds={**self.speeds, peer: speed}, present=current)
         if current.options is None:
             return tuner.compute_s(current.shares) / tuner.choose().compute_s
-        return _with_margin(tuner._priced(current.shares, current.method)) / _with_margin(tuner.choose())
+        return _with_margin(tuner.priced(current.shares, current.method)) / _with_margin(tuner.choose())
 
     def with_bandwidths(self, factor: float) -> Tuner:
         """For links that are `factor` times as fast."""
@@ -123,6 +127,10 @@ class Tuner(StepTimes):
         excluded = self.holders.lacking.union(receivers)
         sources = [peer for peer in self.speeds if peer not in excluded]
         return nbytes * float(self.table.byte_s(sources, receivers).sum(1).min()) if sources and receivers else 0.0
+
+    def delay_s(self, members: Collection[Peer]) -> float:
+        """The longest delay of any of these members."""
+        return max((delay.seconds for peer, delay in self.delays.items() if peer in members), default=0.0)
 
     def handover_s(self, shares: Shares) -> float:
         """The time in which the host gets the final weights from one of these members; none if it is among them."""
@@ -161,7 +169,8 @@ class Tuner(StepTimes):
                 yield least_s, self._with_idle(shares, {*kept, holders.host})
 
     def _orders(self) -> list[list[Peer]]:
-        """With and without the host: by speed, by links, and with the present workers first."""
+        """With and without the host: by speed, by links, and with the present workers first. Also by their updates and
+        delays, where those are long."""
         fastest = sorted(self._eligible, key=lambda peer: -self.speed_of(peer))
         host = self.holders.host if self.holders.host in fastest else None
         friends = [peer for peer in fastest if peer != host]
@@ -173,6 +182,8 @@ class Tuner(StepTimes):
         if friends:
             orders += [[peer for peer in by_standing if peer != host], friends]
             orders += self.link_orders(friends, friends[0])
+        unit_s = LONG_SHARE * self.batch / sum(map(self.speed_of, fastest))
+        orders.append(sorted(by_standing, key=lambda peer: (self.update_s(peer) + self.delay_s([peer])) // unit_s))
         return orders + [[peer for peer in by_standing if peer != end] for end in self._slow_path(by_standing)]
 
     def _slow_path(self, peers: Sequence[Peer]) -> list[Peer]:
@@ -219,7 +230,7 @@ class Tuner(StepTimes):
         allowed_s = SPARE * choice.cost_s
         for peer in self.speeds:
             if peer not in choice.shares and (not choice.period or peer == self.holders.host):
-                candidate = self._priced(self._with_idle(choice.shares, [peer]), choice.method)
+                candidate = self.priced(self._with_idle(choice.shares, [peer]), choice.method)
                 if candidate.cost_s <= allowed_s + (0.0 if choice.period else FREE_S / max(1.0, self.steps)):
                     choice = candidate
         return choice
@@ -230,7 +241,7 @@ class Tuner(StepTimes):
 
     def _rank(self, candidate: Candidate) -> float:
         """Its cost with all transfers, and with the margins in favour of exact methods and of the present choice."""
-        choice = self._priced(candidate.shares, candidate.method, candidate.group)
+        choice = self.priced(candidate.shares, candidate.method, candidate.group)
         present = self.present
         if present is None or choice.outline == present.outline:
             return _with_margin(choice)
@@ -264,11 +275,12 @@ class Tuner(StepTimes):
         seconds = max(self.exchange_s.get(peer, 0.0) for peer, share in shares.items() if share) / period
         return replace(group, compute_s=group.compute_s + seconds) if seconds and len(shares) > 1 else group
 
-    def _priced(self, shares: Shares, method: Method, group: Group | None = None) -> Choice:
+    def priced(self, shares: Shares, method: Method, group: Group | None = None) -> Choice:
+        """The choice of these `shares` and this `method`. `group` is theirs, if it is at hand."""
         holders = self.holders
         options = method.options
         group = self._with_exchange(group or self.group(shares), shares, options.get("period") or 1)
-        step_s = method.step_s(group)
+        step_s = method.step_s(group) + self.delay_s(shares)
         job_step_s = step_s / group.stride
         members = effective_members(group.shares)
         steps = max(1.0, self.steps)
@@ -304,6 +316,7 @@ class Tuner(StepTimes):
             stride=group.stride,
             progress=1 / factor,
             setup_s=setup_s,
+            delays=self.delays,
         )
 
 
