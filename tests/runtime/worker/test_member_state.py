@@ -11,6 +11,7 @@ from shoal.data import Drawn, Leases
 from shoal.runtime.elastic.replicas.member_state import (
     NEW,
     BucketMove,
+    Discarded,
     MemberState,
     RecoveryPlan,
     must_repeat,
@@ -212,3 +213,14 @@ def test_skipped_samples_give_a_partition_no_weight() -> None:
     plan = plan_recovery(both, SIZES)
     assert plan.transfers[0].senders == {"a": 0.75, "b": 0.25}
     assert (plan.leases, plan.again, plan.twice) == (Leases(414), 0, 0)
+
+
+def test_a_side_that_stands_by_is_counted_once_and_again_for_its_further_steps() -> None:
+    both = halves()
+    first = plan_recovery({"a": both["a"]}, SIZES, everyone=both)
+    assert (first.twice, first.discarded) == (18, (Discarded(members=("b", "c"), step=13, samples=18),))
+    ahead = replace(both["a"], twice=first.twice, dropped=first.dropped)
+    assert plan_recovery({"a": ahead}, SIZES, everyone=both | {"a": ahead}).twice == 18
+    drawn = Drawn(leases=Leases(78), since=13, shares=((13, {"b": 6}),))
+    later = at(15, line="w", lines={"x": 0, "z": 60, "w": 78}, drawn=drawn)
+    assert plan_recovery({"a": ahead}, SIZES, everyone={"a": ahead, "b": later}).twice == 18 + 12
