@@ -141,7 +141,8 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
 
     async def report(self, last: Parts | None, common: MemberReport[Any]) -> MemberReport[MemberState]:
         participant = self._participant(last)
-        if self.tunes and len(self._world.peers) > 1 and not self._history.has_final_model:
+        needs_speed = len(self._world.peers) > 1 or self._lost_steps.may_wait
+        if self.tunes and needs_speed and not self._history.has_final_model:
             await self._measure(participant, waiting=len(self._world.peers) - 1)
         initial = await self._initial_digest(participant)
         self._lineage.update_durations()
