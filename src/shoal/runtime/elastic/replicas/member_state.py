@@ -220,17 +220,19 @@ def plan_recovery(
     twice = max(report.twice for report in continuing) + _count_duplicates(partitions)
     discarded: list[Discarded] = []
     for line, side in sides_of(everyone).items():
-        ancestry = next(iter(side.values())).lines
+        ancestry = side[min(side)].lines
         if line in lines or not ancestry.keys().isdisjoint(heads):
             continue
         own = {name: start for name, start in ancestry.items() if name not in lines}
         done = _sample_account(line, side).leases
-        if (samples := _samples_since(own, done, side.values())) > 0:
-            step = max(report.done for report in side.values())
-            discarded.append(Discarded(members=tuple(sorted(side)), step=step, samples=samples))
+        if (samples := _samples_since(own, done, side.values())) <= 0:
+            continue
+        samples += _unshared_at_split(ancestry, lines, everyone.values())
+        step = max(report.done for report in side.values())
+        discarded.append(Discarded(members=tuple(sorted(side)), step=step, samples=samples))
         # A side may come to several meetings, and train on in between.
-        uncounted = {name: own[name] for name in takewhile(lambda name: name not in dropped, reversed(own))}
-        twice += max(0, _samples_since(uncounted, done, side.values())) if uncounted else 0
+        if uncounted := {name: own[name] for name in takewhile(lambda name: name not in dropped, reversed(own))}:
+            twice += max(0, samples if uncounted == own else _samples_since(uncounted, done, side.values()))
         dropped.update(dict.fromkeys(own))
     return RecoveryPlan(
         transfers=tuple(_transfers(reports, partitions, weights, sizes, links or {}, averaged)),
@@ -338,6 +340,14 @@ def _samples_since(lines: Mapping[str, int], leases: Leases, reports: Collection
     start = next((report.starts[first] for report in reports if first in report.starts), Leases(lines[first]))
     skipped = _skipped(reports)
     return (leases | skipped).seen - (start | skipped).seen
+
+
+def _unshared_at_split(lines: Collection[str], other: Collection[str], reports: Collection[MemberState]) -> int:
+    """The samples of local steps that one ancestry had when it split from the `other`, which has drawn them again."""
+    starts = {line: start for report in reports for line, start in report.starts.items()}
+    own = starts.get(next(line for line in lines if line not in other))
+    theirs = starts.get(next((line for line in other if line not in lines), NEW))
+    return 0 if own is None or theirs is None else own.seen - (own & (theirs | _skipped(reports))).seen
 
 
 def _skipped(reports: Iterable[MemberState]) -> Leases:
