@@ -26,7 +26,8 @@ NARROW = (0.02, 3e3)
 RETURN_S = 0.5
 DUSK_S = 4.0
 """The friend, which has returned, is then receiving the model."""
-DELTAS = "mixing.period=3"
+PERIOD = 3
+DELTAS = f"mixing.period={PERIOD}"
 GRADIENTS = "mixing.name='all-reduce'"
 
 
@@ -70,7 +71,7 @@ def test_the_last_holder_saves_and_then_finishes_a_transfer(parted, method, link
     ((told_at, note),) = said(session, A, IS_LAST)
     assert told_at < DUSK_S + 0.3
     assert f"stays until {B} has that model: about" in note
-    assert told_at < times(session, A, "checkpoint")[0] < told_at + 3 * ALONE_S < times(session, B, "start")[0]
+    assert told_at < times(session, A, "checkpoint")[0] < told_at + 1.5 * ALONE_S < times(session, B, "start")[0]
     assert times(session, B, "start")[0] < said(session, A, f"now with {B}")[0][0] <= session.ended_at[A] < 15.0
     assert session.fields(B, "start")[0]["first_step"] > reached
     assert not said(session, B, GOES_BACK)
@@ -136,8 +137,9 @@ def test_both_sides_announce_and_count_a_discarded_lineage(parted, link):
     session = members.run((A, B), leaves=dict.fromkeys((A, B), 9.0 if link == NARROW else 1.0))
     for peer in (A, B):
         ((_, note),) = said(session, peer, DISCARDED)
-        assert f"{samples} samples that {B} trained on" in note
-        assert session.outcomes[peer].twice == samples
+        twice = session.outcomes[peer].twice
+        assert f"{twice} samples that {B} trained on" in note
+        assert samples <= twice <= samples + PERIOD * BATCH  # with the local steps that it took before it left
 
 
 def test_steps_that_a_return_takes_back_do_not_count_as_heard_of():

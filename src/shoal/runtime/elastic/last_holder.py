@@ -30,17 +30,12 @@ type Save = Callable[[], Awaitable[None]]
 
 
 class LastHolder:
-    """One member's knowledge of who else has its model, and its answer to a request to stop.
+    """One member's knowledge of who else has its model, and its answer to a request to stop."""
 
-    Args:
-        renew: as `Monitor.renew`.
-    """
-
-    def __init__(self, world: World, run_options: RunOptions, history: History, renew: Callable[[str], None]) -> None:
+    def __init__(self, world: World, run_options: RunOptions, history: History) -> None:
         self._world = world
         self._run_options = run_options
         self._history = history
-        self._renew = renew
         self.holders: Collection[Peer] = ()
         self.receivers: Collection[Peer] = ()
         """The members that have the whole model in this epoch, and those that are to get it."""
@@ -49,8 +44,7 @@ class LastHolder:
         self._deadline: float | None = None
         """The end of this member's stay, once it has begun."""
         self._is_leaving = False
-        self._owes_checkpoint = False
-        self._is_sending = False
+        self.owes_checkpoint = False
         self._saving = asyncio.Lock()
 
     def record_roles(self, holders: Collection[Peer] = (), receivers: Collection[Peer] = ()) -> None:
@@ -105,13 +99,11 @@ class LastHolder:
         expected_s = min(LONGEST_STAY_S, max(0.0, self._sent_at + self._repair_s - now))
         longest_s = min(LONGEST_STAY_S, MARGIN * expected_s + MEETINGS_S)
         self._deadline = now + longest_s
-        self._owes_checkpoint = True
-        if not self._is_sending:
-            self._renew("this member saves before it hands its model over")
+        self.owes_checkpoint = True
         receivers = self._present_elsewhere(self.receivers)
         receiver = receivers[0] if len(receivers) == 1 else f"one of {names(receivers)}"
         self._note(
-            f"{IS_LAST}, so it saves a checkpoint and stays until {receiver} has that model:"
+            f"{IS_LAST}, so it saves after this step, and stays until {receiver} has that model:"
             f" about {roughly(expected_s)}, at most {roughly(longest_s)}; a second Ctrl-C leaves at once"
         )
 
@@ -121,9 +113,9 @@ class LastHolder:
     async def save_if_owed(self, save: Save) -> None:
         """Call this while the model does not change."""
         async with self._saving:
-            if self._owes_checkpoint:
+            if self.owes_checkpoint:
                 await save()
-                self._owes_checkpoint = False
+                self.owes_checkpoint = False
 
     @asynccontextmanager
     async def sending(self, save: Save) -> AsyncGenerator[None]:
@@ -135,11 +127,9 @@ class LastHolder:
                 await self.save_if_owed(save)
 
         watcher = self._world.spawn(watch(), "last holder") if self._can_hand_over else None
-        self._is_sending = watcher is not None
         try:
             yield
             await self.save_if_owed(save)
         finally:
-            self._is_sending = False
             if watcher is not None:
                 watcher.cancel()

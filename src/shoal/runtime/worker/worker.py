@@ -220,7 +220,7 @@ async def _run(
     job = history.job
     membership: Membership = Fixed(world, job, plan, run_options, history)
     if world.open:
-        last_holder = LastHolder(world, run_options, history, monitor.renew)
+        last_holder = LastHolder(world, run_options, history)
         run_options = replace(run_options, should_stop=last_holder.should_stop)
         shards = run_options.shards
         member = MemberContext(

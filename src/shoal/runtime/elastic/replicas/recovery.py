@@ -104,6 +104,8 @@ class Recovery:
     ) -> None:
         self._save = save
         self._last_holder = member.last_holder
+        self._lone: Participant | None = None
+        """This member in the present epoch, if no other takes steps."""
         self._transition: Transition | None = None
         """That of this epoch, until all members that take steps have the whole model."""
         self._member = member
@@ -234,6 +236,7 @@ class Recovery:
         mixing = participant.mixing
         since = transition.step
         self._lineage.first_steps = {}
+        self._lone = participant if len(world.peers) == 1 else None
         self._catch_up.hold_back(participant, since)
         ahead = mixing.awaited(since)
         if (turns := phases_of(job, self._member.plan, mixing, adaptive=is_adaptive(job))) is not None:
@@ -256,6 +259,11 @@ class Recovery:
     async def before_step(self, t: int) -> None:
         """Wait for members that are still receiving their state, if step `t` needs them."""
         self._step = t
+        if self._last_holder.owes_checkpoint and self._lone is not None:
+            await self._lone.mixing.settle()
+            await self._last_holder.save_if_owed(partial(self._save, self._lone))
+        elif self._last_holder.owes_checkpoint:  # `take_state` saves, when nothing is in flight
+            self._member.monitor.renew("this member saves before it hands its model over")
         if self._retry_at is not None and t >= self._retry_at:
             self._retry_at = None
             self._member.monitor.renew("a snapshot can be taken for those that wait")
