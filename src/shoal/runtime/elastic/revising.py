@@ -55,15 +55,14 @@ def agreed_revision(progress: Mapping[Peer, MemberProgress], job: Job) -> Revisi
 
     def standing(peer: Peer) -> tuple[int, int, int, int, Peer]:
         own = revisions[peer]
-        return own.end_order, progress[peer].attendance.furthest.generation, own.pace.step, own.number, peer
+        return own.end_order, own.pace.returns, own.pace.step, own.number, peer
 
     end = revisions[max(revisions, key=standing)]
     optimizer = max([end, *revisions.values()], key=lambda each: each.optimizer_order)
-    generation = max(each.attendance.furthest.generation for each in progress.values())
-    current = [peer for peer, each in progress.items() if each.attendance.furthest.generation == generation]
-    pace = max([revisions[peer].pace for peer in current], key=lambda each: (each.step, each.seconds))
+    pace = max([each.pace for each in revisions.values()], key=lambda each: (each.returns, each.step, each.seconds))
+    done = max(progress[peer].seen_to for peer, each in revisions.items() if each.pace.returns == pace.returns)
     agreed = replace(end, lr=optimizer.lr, clip=optimizer.clip, optimizer_order=optimizer.optimizer_order, pace=pace)
-    agreed = agreed.ending_at(max(agreed.steps_in_time(), *(progress[peer].seen_to for peer in current)), job)
+    agreed = agreed.ending_at(max(agreed.steps_in_time(), done), job)
     number = max(each.number for each in revisions.values())
     is_known = any(each == agreed and each.number == number for each in revisions.values())
     return replace(agreed, number=number if is_known else number + 1)
@@ -115,7 +114,10 @@ class Reviser:
         """`progress` with this member's revision, for its report. That includes what its user has ordered."""
         self._count()
         self._is_training = self._has_asked = False
-        self._set_step(max(self._history.done, self._history.revision.pace.step))
+        pace = self._history.revision.pace
+        returns = progress.verdict.history.returns
+        step = min(pace.step, returns.start) if len(returns.targets) > pace.returns else pace.step
+        self._set_pace(step=max(self._history.done, step), returns=len(returns.targets))
         own = self._history.revision
         if (ordered := self._ordered()) != own:
             self._adopt(replace(ordered, number=own.number + 1))
@@ -131,7 +133,7 @@ class Reviser:
         """`decision` has been carried out, and its workers begin to train."""
         self._is_training = self._world.me in decision.active and not decision.lacking
         self._is_leader = self._world.me == decision.active[0]
-        self._set_step(decision.step)
+        self._set_pace(step=decision.step)
 
     def poll(self) -> None:
         """Ask for a meeting if the settings should change."""
@@ -166,9 +168,9 @@ class Reviser:
         revision = self._history.revision
         return revision if order is None else revision.ordered(order, self._history.job)
 
-    def _set_step(self, step: int) -> None:
+    def _set_pace(self, **values: int) -> None:
         revision = self._history.revision
-        self._history.record_revision(replace(revision, pace=replace(revision.pace, step=step)))
+        self._history.record_revision(replace(revision, pace=replace(revision.pace, **values)))
 
     def _count(self) -> None:
         """Add the time of the latest steps, with any meeting before them."""

@@ -21,6 +21,7 @@ from shoal.utils.files import write_whole
 type Steps = Annotated[int, Field(ge=1)]
 type Amount = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 
+NOTICED_RISE = 1.05
 SHORTEST = 0.75
 """The share of its planned steps that a run takes even if it then overruns its time."""
 HORIZON = 0.5
@@ -30,9 +31,10 @@ LAST_SHARE = 0.02
 """A run always counts on this share of its time being left, in which the rate can finish its decay."""
 FIRST_SHARE = 0.05
 """The share of its time that a run trains before it trusts its speed."""
-TOLERANCE = 0.03
-TOLERANCE_OF_REST = 0.15
-"""The steps stay if they would miss the time by less than these shares of all of it and of what is left."""
+TOLERANCE = 0.05
+DOUBT = 0.05
+"""The steps stay if they would miss the time by less than `TOLERANCE`, and `DOUBT` for each time that the rest of the
+run is as long as its past. An early speed may be that of one evening."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,12 +44,14 @@ class Pace:
     Args:
         step, seconds: its steps and its training time so far.
         recent_steps, recent_s: the same, with less weight for what is long past.
+        returns: its returns to a checkpoint. The steps that these have undone do not count, but their time does.
     """
 
     step: int = 0
     seconds: Amount = 0.0
     recent_steps: Amount = 0.0
     recent_s: Amount = 0.0
+    returns: int = 0
 
     @property
     def step_s(self) -> float | None:
@@ -120,7 +124,7 @@ class Revision:
             learning_rate(**dict(job.schedule), base=each.lr, steps=each.steps, bend=each.bend)(step)
             for each in (before, self)
         ]
-        if self.lr > before.lr or rates[1] <= (1 + TOLERANCE) * rates[0]:
+        if self.lr > before.lr or rates[1] <= NOTICED_RISE * rates[0]:
             return ""
         return f"the later end raises the learning rate from {rates[0]:.2g} to {rates[1]:.2g}, and at first the loss"
 
@@ -153,7 +157,8 @@ class Revision:
         """This revision once the run has reached `step`, after so many further `seconds`."""
         pace = self.pace
         weight = math.exp(-seconds / (HORIZON * self._left_s(self.timed))) if self.timed else 1.0
-        pace = Pace(
+        pace = replace(
+            pace,
             step=step,
             seconds=pace.seconds + seconds,
             recent_steps=weight * pace.recent_steps + step - pace.step,
@@ -187,7 +192,7 @@ class Revision:
         timed = self.timed
         if timed is None or self.pace.seconds < FIRST_SHARE * timed.seconds or self.pace.step >= self.steps:
             return False
-        allowed_s = TOLERANCE * timed.seconds + TOLERANCE_OF_REST * self._left_s(timed)
+        allowed_s = timed.seconds * (TOLERANCE + DOUBT * self._left_s(timed) / self.pace.seconds)
         return abs(self.expected_s - timed.seconds) > allowed_s
 
     def _left_s(self, timed: Timed) -> float:
