@@ -155,6 +155,8 @@ def is_exact(played: Played) -> bool:
     schedule = played.schedule
     if _has_partition(schedule) or schedule.slow_bits or (schedule.has_shards and schedule.layout != "pool"):
         return False
+    if schedule.revised is not None:
+        return False
     if schedule.method == ADAPTIVE:
         return _summed_exact_gradients(played)
     return schedule.layout == "pool" or schedule.method in EXACT
@@ -358,6 +360,11 @@ def ingredients(played: Played) -> set[str]:
         "shards": bool(played.events_of("shards")),
         "full disk": any(disk.has_made_room for disk in played.disks.values()),
         "full disk of an origin": any(disk.has_made_room and disk.is_origin for disk in played.disks.values()),
+        "revision": bool(played.events_of("revised")),
+        "revision that was missed": any(
+            event.fields["step"] > played.events_of("revised")[0].fields["step"] + 2
+            for event in played.events_of("revised")
+        ),
         "ended by the host": played.ending is not None,
         "ended by a host that had left": played.ending is not None and played.ending.began == schedule.ended_at,
         "finished apart": any(map(invariants.says_it_is_apart, played.finishers.values())),

@@ -8,7 +8,7 @@ from itertools import combinations, pairwise
 
 import torch
 
-from runtime.elastic import disks, materials
+from runtime.elastic import disks, materials, revisions
 from runtime.elastic.large_groups import QUIET_S
 from runtime.elastic.playing import Launch, Played
 from runtime.elastic.schedules import AWAY, DETECTION_S, FOR_GOOD, SLOW, TIMING, Event
@@ -33,7 +33,7 @@ def problems(played: Played) -> list[str]:
         *(_lasting_result, _admitted_differences, _no_repeated_work, _true_ending, _true_second_ending),
         *(_bounded_weights, _lasting_suspicion),
         *(_cheap_cuts, _cheap_slow_paths, _true_notes),
-        *(_settled_roles, _used_transfers, _held_shards),
+        *(_settled_roles, _used_transfers, _held_shards, _one_revision),
     )
     return [problem for check in checks for problem in check(played)]
 
@@ -347,3 +347,7 @@ def _held_shards(played: Played) -> Iterator[str]:
     for member, shard in sorted(played.unheld):
         yield f"shards: {member} trains on shard {shard} without having it"
     yield from disks.problems(played.disks)
+
+
+def _one_revision(played: Played) -> Iterator[str]:
+    return revisions.problems(played.used_settings)

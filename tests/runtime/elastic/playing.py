@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from runtime.elastic import materials, test_faulty_members
+from runtime.elastic import materials, revisions, test_faulty_members
 from runtime.elastic.disks import Disk, DiskUse
 from runtime.elastic.schedules import MOST_STRIDE, TIMING, Event, Schedule
 from shoal.core.world import World
@@ -87,6 +87,7 @@ class Played:
     announced: dict[str, materials.Weights] = field(default_factory=dict)
     unheld: set[tuple[str, int]] = field(default_factory=set)
     disks: dict[str, DiskUse] = field(default_factory=dict)
+    used_settings: list[revisions.UsedSettings] = field(default_factory=list)
     second_ending: Launch | None = None
 
     @property
@@ -199,6 +200,8 @@ class _Members:
         if schedule.period:
             patch.setattr("shoal.mixing.prices.steps_per_exact_step", lambda options, **settings: 1.0)
             patch.setattr("shoal.runtime.elastic.replicas.rules.MOST_STRIDE", MOST_STRIDE)
+        if schedule.revised is not None:
+            patch.setattr(Trainer, "step", revisions.recording(Trainer.step, self._played.used_settings))
         if schedule.has_shards and schedule.layout != "pool":
             patch.setattr(Trainer, "step", self._watching_shards(Trainer.step))
 
@@ -246,7 +249,7 @@ class _Members:
         try:
             launch.outcome = await work(
                 world,
-                self._job,
+                revisions.first_job(schedule, self._job),
                 self._plan,
                 folder=RunFolder(played.root / me).make() if self._is_numeric else None,
                 resume=True,
@@ -261,6 +264,9 @@ class _Members:
                 is_host=me == schedule.host,
                 keep_s=_keep_s(schedule),
                 ends_run=lambda: world.now() >= ended_at,
+                take_order=lambda: (
+                    revisions.order_at(world.now(), schedule, self._job) if me == schedule.host else None
+                ),
                 is_expelled=lambda peer: any(event.at <= world.now() for event in schedule.of(peer, "expulsion")),
             )
         except Exception as error:

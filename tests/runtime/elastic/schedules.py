@@ -108,6 +108,14 @@ class Defect:
         return f"faulty: {self.member}, with {self.times:g} times the {self.part}{', as noise' if self.noise else ''}"
 
 
+@dataclass(frozen=True, slots=True)
+class Revised:
+    """At `at` seconds the host orders another rate and clipping, and this `kind` of end."""
+
+    at: float
+    kind: Literal["later end", "earlier end", "time"]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Schedule:
     """One run.
@@ -125,6 +133,7 @@ class Schedule:
         has_shards: the corpus is sharded, and only the host and the anchor have it at first.
         disk_blocks: member → the blocks of shards that its disk holds, if it is finite.
         defects: the faulty members.
+        revised: the run begins with other settings, until the host orders these.
     """
 
     seed: int
@@ -144,6 +153,7 @@ class Schedule:
     has_shards: bool = False
     disk_blocks: dict[str, int] = field(default_factory=dict)
     defects: tuple[Defect, ...] = ()
+    revised: Revised | None = None
     events: tuple[Event, ...] = ()
 
     @property
@@ -205,6 +215,7 @@ class Schedule:
         job += f", period {self.period}" if self.period else ""
         job += ", shards" if self.has_shards else ""
         job += f" on disks of {self.disk_blocks} blocks" if self.disk_blocks else ""
+        job += f", {self.revised.kind} ordered at {self.revised.at:.1f} s" if self.revised else ""
         links = f"slow links of {self.slow_bits} bits" if self.slow_bits else "fast links"
         jitter = f" with {self.jitter_s:g} s of jitter" if self.jitter_s else ""
         routers = f"; routers, which redial after {self.redial_s:.1f} s" if self.redial_s else ""

@@ -13,7 +13,7 @@ import pytest
 from runtime.elastic import checks, invariants, large_groups, materials
 from runtime.elastic.drawing import draw
 from runtime.elastic.playing import Played, play
-from runtime.elastic.schedules import Defect, Event, Schedule
+from runtime.elastic.schedules import Defect, Event, Revised, Schedule
 from shoal.mixing import _bounds
 from shoal.runtime.worker import Report
 
@@ -25,6 +25,7 @@ CALM = replace(draw(31), steps=8, events=())
 FAULTY = replace(CALM, method="adaptive", period=2, steps=48, defects=(Defect("b", "deltas", 1000, noise=True),))
 FAULTY = replace(FAULTY, host="a", anchor="c", speeds=dict.fromkeys("abc", 1.0))
 ENDED = replace(FAULTY, defects=(), has_shards=True, events=(Event(30.0, "shoal end", ("a",)),))
+REVISED = replace(CALM, steps=12, revised=Revised(5.0, "time"))
 SLOW_PATH = Event(0.0, "slow path", ("friend-1", "friend-5"))
 EXPULSION = Event(30.0, "expulsion", ("friend-2",))
 END = Event(130.0 + large_groups.QUIET_S, "shoal end", ("host",))
@@ -90,9 +91,17 @@ def train_on_an_absent_shard(played: Played) -> None:
     played.unheld.add(("b", 0))
 
 
+def keep_an_older_end(played: Played) -> None:
+    played.used_settings[-1] = replace(played.used_settings[-1], steps=24)
+
+
 def overfill_a_disk(played: Played) -> None:
     played.disks["b"].capacity_bytes = 1
     played.disks["a"].refused.append(0)
+
+
+def raise_one_members_rate(played: Played) -> None:
+    played.used_settings[-1] = replace(played.used_settings[-1], rate=1.0)
 
 
 def blame_a_sound_member(played: Played) -> None:
@@ -146,6 +155,8 @@ MUTATIONS: list[tuple[Schedule, Mutation, list[str]]] = [
     (ENDED, warn_at_the_second_end, ["end: after"]),
     (ENDED, train_on_an_absent_shard, ["shards:"]),
     (ENDED, overfill_a_disk, ["disk: b holds", "disk: a has no room"]),
+    (REVISED, raise_one_members_rate, ["revision: the rate of"]),
+    (REVISED, keep_an_older_end, ["revision:"]),
     (FAULTY, blame_a_sound_member, ["suspicion: b is sound"]),
     (FAULTY, forget_a_suspicion, ["suspicion: b is set aside"]),
     (LARGE, halve_the_pace, ["pace:"]),

@@ -57,6 +57,7 @@ COVERED = {
     95007: {"crash", "ctrl-c"},  # a member leaves after a failure has prevented one fragment's outer step
     96248: {"ended by the host", "slow links"},  # the decision to end reaches the members at different times
     99525: {"weak host", "sleep"},  # a joiner takes its first step while a member that has woken is on standby
+    130197: {"revision that was missed", "sleep"},
     130046: {"full disk of an origin"},
     235: {"relaunch", "latecomer", "hand-over"},
 }
