@@ -1,70 +1,19 @@
-"""A run whose loss stays far above its starting value is stopped, with the likely cause."""
+"""A run that keeps diverging names the likely cause."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import pytest
 
 from runtime.worker.networks import bigram
-from runtime.worker.test_federated_run import simulate
 from shoal import cluster as clusters
-from shoal.errors import Diverged, UserError
+from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.loop.divergence import DivergenceCheck, likely_cause
-from shoal.runtime.step.meter import Tally
+from shoal.runtime.loop.divergence import likely_cause
 
 MakeJob = Callable[..., Job]
-RUN = (bigram(), "run.steps=24", "run.eval_every=0", "run.sample=0", "batch={size=4, micro=2}", "schedule.warmup=0")
-
-
-@pytest.mark.parametrize(
-    ("losses", "targets", "stop"),
-    [
-        ([1.3] + [7.0] * 30, 100, 20),
-        ([1.3] + [7.0] * 19 + [2.0] * 11 + [7.0] * 19, 100, None),
-        ([1.3] + [7.0, 7.0, 7.0, 2.0] * 10, 100, 26),
-        ([1.3] + [7.0] * 10 + [math.nan] + [7.0] * 10, 100, 21),
-        ([0.01] + [1.9] * 30, 100, None),
-        ([-10.0] + [5.0] * 30, 100, None),
-        ([0.1] + [50.0] * 40, 1, None),
-    ],
-    ids=[
-        "too high",
-        "two spikes",
-        "oscillating",
-        "skipped step",
-        "resumed at a low loss",
-        "negative",
-        "an easy first sample",
-    ],
-)
-def test_only_a_lasting_rise_stops_a_run(
-    make_job: MakeJob, losses: Sequence[float], targets: int, stop: int | None
-) -> None:
-    job = make_job()
-    plan = planning.plan(job, clusters.local(1))
-    check = DivergenceCheck()
-    stopped = None
-    for t, loss in enumerate(losses):
-        try:
-            check.observe(Tally(loss=loss * targets, weight=targets), t, "a", job, plan)
-        except Diverged:
-            stopped = t
-            break
-    assert stopped == stop
-
-
-@pytest.mark.system
-@pytest.mark.parametrize("elastic", [False, True])
-def test_a_learning_rate_that_is_far_too_high_is_named(make_job: MakeJob, elastic: bool) -> None:
-    settings = (*RUN, "optimizer.lr=30.0")
-    with pytest.raises(Diverged, match=r"the loss began at 5\.\d+ .* the likely cause is optimizer\.lr = 30,"):
-        simulate(make_job(*settings), 2, open=elastic)[0].or_raise()
-    done, _ = simulate(make_job(*settings, "run.divergence_limit=0"), 2, open=elastic)
-    assert {outcome.step for outcome in done.or_raise().outcomes.values()} == {24}
 
 
 @pytest.mark.system

@@ -1,7 +1,7 @@
 """Decides which of a run's checkpoints stay on its disk.
 
 The newest ones stay, and so do a few older ones, which are ever further apart. A finished model, the best one and the
-last sound one stay in any case.
+last sound one stay in any case. So does the next one, which will take that one's place once it is found sound.
 """
 
 from __future__ import annotations
@@ -53,8 +53,9 @@ def staying(folder: Path, keep: int, older: int) -> set[int]:
     """The steps of the committed checkpoints that a rotation keeps."""
     stored = readable(folder)
     recent = checkpoint.committed(folder)[-keep:]
-    stay = {*recent, *_indispensable(stored, None)} | ({checkpoint.best_step(folder)} & stored.keys())
     history = _newest_history(stored)
+    stay = {*recent, *_indispensable(stored, history)}
+    stay |= {checkpoint.best_step(folder), history and next_sound(stored, history)} & stored.keys()
     others = [step for step in stored if step not in stay and (history is None or history.is_sound(step))]
     sizes = {step: _local_bytes(stored[step]) for step in others}
     room = OLDER_DISK_SHARE * (shutil.disk_usage(folder).free + sum(sizes.values())) if others else 0.0
@@ -82,17 +83,20 @@ def last_sound(steps: Collection[int], history: Soundness) -> int | None:
     return max(filter(history.is_sound, steps), default=None)
 
 
+def next_sound(steps: Collection[int], history: Soundness) -> int | None:
+    """The oldest of these `steps` that has yet to be judged."""
+    return min((step for step in steps if step > history.sound), default=None)
+
+
 def _newest_history(stored: Mapping[int, Found]) -> Soundness | None:
     return next(filter(None, (soundness.in_meta(found.meta) for found in reversed([*stored.values()]))), None)
 
 
 def _indispensable(stored: Mapping[int, Found], history: Soundness | None) -> set[int]:
-    """The finished models, and the last sound checkpoint by `history` or else by the newest record. The last checkpoint
-    without any record may be either."""
+    """The finished models, and the last sound checkpoint. The last one without any record may be either."""
     steps = {step for step, found in stored.items() if found.meta.get(soundness.FINISHED)}
     unjudged = [step for step, found in stored.items() if soundness.KEY not in found.meta]
     steps.update(unjudged[-1:])
-    history = history or _newest_history(stored)
     resumable = [step for step, found in stored.items() if found.is_resumable]
     if history is not None and (sound := last_sound(resumable, history)) is not None:
         steps.add(sound)
@@ -104,15 +108,17 @@ def _local_bytes(found: Found) -> int:
 
 
 def expendable(folder: Path, history: Soundness | None = None) -> list[int]:
-    """The committed checkpoints that a full disk may delete, in that order: the best one last.
+    """The committed checkpoints that a full disk may delete, in that order: the best one last, after `next_sound`.
 
     Args:
         history: of the model in training, which may know a later checkpoint to be sound than their records do.
     """
+    stored = readable(folder)
+    history = history or _newest_history(stored)
     best = checkpoint.best_step(folder)
-    needed = _indispensable(readable(folder), history)
+    needed = _indispensable(stored, history)
     steps = [step for step in checkpoint.committed(folder)[:-1] if step not in needed]
-    return sorted(steps, key=lambda step: step == best)
+    return sorted(steps, key=lambda step: (step == best, history is not None and step == next_sound(stored, history)))
 
 
 def make_room(folder: Path, history: Soundness | None = None) -> bool:

@@ -29,8 +29,8 @@ RECENT = 8
 """The windows from which the noise is estimated, and the spikes that are remembered."""
 LEVEL_WINDOWS = 3
 """The level is the median of so many windows."""
-SAMPLE_NOISE = 0.7
-"""The standard deviation of one sample's loss that is assumed at least, as a share of the level."""
+SAMPLE_NOISE = 1.0
+"""The standard deviation of one sample's loss that is assumed at least, as a share of the level: a classifier's."""
 FAR_DEVIATIONS = 4.0
 FAR_SHARE = 0.1
 """A spike exceeds the lowest level by this share of the rise that ``run.divergence_limit`` names, beside the noise:
@@ -230,11 +230,13 @@ class Soundness:
             return bound, bound
         scale = max(1.0, abs(self.lowest))
         changes = [abs(after - before) for before, after in pairwise(self.losses)]
-        noise = max(median(changes or [0.0]), scale * SAMPLE_NOISE / math.sqrt(samples))
-        rise = (limit.factor - 1) * scale * (FAR_SHARE if limit.is_steady else 1.0)
+        least_noise = SAMPLE_NOISE * max(1.0, abs(median(self.losses))) / math.sqrt(samples)
+        noise = max(median(changes or [0.0]), least_noise)
+        is_steady = limit.is_steady and len(self.losses) >= LEVEL_WINDOWS
+        rise = (limit.factor - 1) * scale * (FAR_SHARE if is_steady else 1.0)
         far = self.lowest + rise + FAR_DEVIATIONS * noise
         near = median(self.losses[-LEVEL_WINDOWS:]) + NEAR_SHARE * scale + NEAR_DEVIATIONS * noise
-        return min(near, far) if limit.is_steady else far, far
+        return min(near, far) if is_steady else far, far
 
     def at(self, step: int) -> Soundness:
         """This history for a run that goes on after `step` steps. Much later losses say nothing about that model."""

@@ -30,7 +30,7 @@ NOT_FINITE = "the gradients are no longer finite"
 
 
 class Losses(NamedTuple):
-    """A worker's sums since its last progress report, those of its first step, and `Gate.failed_steps`."""
+    """A worker's sums since its last progress report, those of its first step, and its `failed_steps`."""
 
     loss: float
     weight: float
@@ -58,12 +58,14 @@ class SoundnessWatch:
         self.failure: Diverged | None = None
         """This worker's gradients have not been finite for ``run.max_bad_steps``."""
         self.is_failure_common = False
-        """The run's last steps have failed at most workers, all of which know that."""
+        """The same holds for most workers, all of which know that."""
         self.pending: Soundness | None = None
         """The history with which this worker is about to go back."""
         self._failing_since: int | None = None
-        self._failed_steps: int | None = None
-        """As in `Gate`, once this worker has computed samples in the present epoch."""
+        self.failed_steps = 0
+        """The latest steps in a row whose loss or gradient was not finite at this worker."""
+        self._has_computed = False
+        """Whether it has had samples in the present epoch."""
 
     @property
     def returns(self) -> Returns:
@@ -88,7 +90,7 @@ class SoundnessWatch:
 
     def begin_epoch(self, step: int) -> None:
         self.history = self.history.at(step)
-        self._failed_steps = None
+        self._has_computed = False
 
     # ------------------------------------------------------------------------------------------------- while training
 
@@ -98,10 +100,13 @@ class SoundnessWatch:
             self.failure = self.failure or error
         return self.failure is not None
 
-    def observe_step(self, t: int, gate: Gate, *, has_samples: bool) -> None:
-        if has_samples:
-            self._failed_steps = gate.failed_steps
-        if gate.decided is None or gate.decided[1]:
+    def observe_step(self, t: int, loss: float, gate: Gate, *, has_samples: bool) -> None:
+        """Count step `t`. An algorithm may leave a gradient out before the `gate` sees it, so the `loss` counts too."""
+        has_failed = gate.failed_steps > 0 or not (math.isfinite(loss) or gate.expects_overflow)
+        self.failed_steps = self.failed_steps + 1 if has_failed else 0
+        self._has_computed = self._has_computed or has_samples
+        is_skipped = gate.decided is not None and not gate.decided[1]
+        if not (has_failed or is_skipped):
             self._failing_since = None
         elif self._failing_since is None:
             self._failing_since = t
@@ -118,10 +123,9 @@ class SoundnessWatch:
             return
         total = Losses(*map(sum, zip(*active, strict=True)))
         loss = total.loss / total.weight
-        failed_steps = max(row.failed_steps for row in rows)
         if is_elastic:
             loss = median_low(_ordered(row.loss / row.weight) for row in active)
-            failed_steps = median_low(row.failed_steps for row in active)
+        failed_steps = median_low(row.failed_steps for row in active)
         limit = Limit(
             factor=job.run.divergence_limit if is_judged else 0.0, batch=job.batch.size, is_steady=not job.data.private
         )
@@ -130,17 +134,17 @@ class SoundnessWatch:
         self.history = before.after(done, loss, limit, is_last=is_last)
         if failed_steps >= FAILING_STEPS:
             self.history = replace(self.history, sound=before.sound)
-            if is_last and failed_steps < done:
+            if is_last or failed_steps >= job.run.max_bad_steps:
                 self.failure = self.failure or Diverged(f"at step {done}: {NOT_FINITE}")
                 self.is_failure_common = True
 
     # -------------------------------------------------------------------------------------------------------- deciding
 
     def verdict(self, done: int) -> Verdict:
-        verdict = Verdict(history=self.history, done=done, gradients="" if self._failed_steps is None else "finite")
+        verdict = Verdict(history=self.history, done=done, gradients="finite" if self._has_computed else "")
         if self.failure is not None:
             verdict = replace(verdict, gradients="diverged", failing_since=self._failing_since)
-        elif (self._failed_steps or 0) >= FAILING_STEPS:
+        elif self._has_computed and self.failed_steps >= FAILING_STEPS:
             verdict = replace(verdict, gradients="failing", failing_since=self._failing_since)
         if self._folder is not None and (self.is_alarmed or verdict.gradients == "failing"):
             verdict = replace(verdict, checkpoints=returns.checkpoint_steps(self._folder))
@@ -152,6 +156,9 @@ class SoundnessWatch:
         Raises:
             Diverged: there is such a failure.
         """
+        if self.is_failure_common:  # of members that have left since
+            self.failure = None
+            self.is_failure_common = False
         if self.failure is None:
             return
         if has_own_folder and self._folder is not None and self._failing_since is not None:

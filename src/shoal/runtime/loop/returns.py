@@ -19,6 +19,8 @@ from shoal.runtime.loop.folder import RunFolder
 from shoal.utils.files import write_whole
 
 RECORD = "returns.json"
+RETURNS = "returns"
+"""The kind of the event with the returns so far, which a worker logs whenever it begins after one."""
 SET_ASIDE = "set-aside"
 """The folder for undone checkpoints that a user may still want."""
 _RETURNS = TypeAdapter(Returns)

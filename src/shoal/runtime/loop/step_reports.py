@@ -75,7 +75,7 @@ class StepReporter:
             values.append(tally.weight / tally.seconds if tally.seconds > 0 else 0.0)
             values += contribution(tally)
         first = self._history.interval.first_step
-        watched = [first.loss, first.weight, float(parts.gate.failed_steps)]
+        watched = [first.loss, first.weight, float(self._history.watch.failed_steps)]
         counter = pipeline.trained
         predictions = counter.take()
 

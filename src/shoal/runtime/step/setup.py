@@ -152,7 +152,7 @@ class Executor:
         base = job.optimizer.lr * self.returns.rate
         rate = optim.learning_rate(**dict(job.schedule), base=base, steps=job.run.steps, bend=self.bend)
         trainer = self._trainer(pipeline, local, before, blocks=blocks, mixing=mixing, gate=gate, rate=rate)
-        trainer.pass_over(self.returns.offset)
+        trainer.follow(self.returns)
         trainer.hooks = self.step_hooks(trainer)
         return Parts(
             loaded=local.loaded,

@@ -14,6 +14,7 @@ from torch import nn
 from shoal.core.plan import Plan
 from shoal.core.state import Block, Gate
 from shoal.core.state.lookups import head_key
+from shoal.core.state.soundness import Returns
 from shoal.core.world import Key, Peer, Task, Work, World
 from shoal.data import Drawn, Leases, samples_at
 from shoal.data.leases import Span, joined
@@ -125,13 +126,13 @@ class Trainer:
         """Which samples each worker takes."""
         self.skipped_steps: tuple[Span, ...] = ()
         """Ranges of steps that this worker has skipped."""
-        self._offset = 0
+        self.returns = Returns()
         self._suit_optimizers()
 
-    def pass_over(self, steps: int) -> None:
-        """In a fixed order of samples, take those that come so many `steps` later."""
-        self._offset = steps
-        self.drawn = replace(self.drawn, leases=Leases(steps * self.pipeline.job.batch.size))
+    def follow(self, returns: Returns) -> None:
+        """Before the first step: pass over the samples that these `returns` have skipped in a fixed order."""
+        self.returns = returns
+        self.drawn = replace(self.drawn, leases=Leases(returns.offset * self.pipeline.job.batch.size))
 
     # --------------------------------------------------------------------------------------------------------- a step
 
@@ -269,7 +270,7 @@ class Trainer:
         if share and self.divides_by_cost:
             return self._part_by_cost(t, name)
         # Under federation each worker has its own data.
-        start = (t + self._offset) * share
+        start = (t + self.returns.offset) * share
         spans = [(start, start + share)] if job.data.private else self.drawn.spans(t, name)
         return samples_at(loaded.corpus.train, job.run.seed, spans)
 

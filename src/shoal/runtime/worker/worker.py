@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import cache, partial
 from typing import Any
 
@@ -61,7 +61,7 @@ from shoal.runtime.loop.history import History
 from shoal.runtime.loop.lifecycle import Phase
 from shoal.runtime.loop.membership import Fixed, Membership
 from shoal.runtime.loop.reporting import Outcome, Report
-from shoal.runtime.loop.returns import GoingBack, remove_undone
+from shoal.runtime.loop.returns import RETURNS, GoingBack, remove_undone
 from shoal.runtime.loop.run import Run
 from shoal.runtime.loop.weights import LocalWeights, Weights
 from shoal.runtime.rollouts.groups import Rollouts
@@ -151,7 +151,9 @@ async def _take_part(
     if run_options.folder is not None and history.watch.returns.targets:
         await world.run(partial(remove_undone, run_options.folder, history.watch.returns), UNLOAD)
     while True:
-        history.attendance.go_back(history.watch.returns.start, len(history.watch.returns.targets))
+        if (returns := history.watch.returns).targets:
+            history.attendance.go_back(returns.start, len(returns.targets))
+            world.event(RETURNS, **asdict(returns))
         with suppress(GoingBack):
             return await _run_with(world, job, plan, script, run_options, history, links=links, hooks=hooks)
         await _go_back(world, plan, run_options, history)

@@ -14,12 +14,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from pydantic import TypeAdapter
+
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.state.checkpoint import step_folder
+from shoal.core.state.soundness import Returns
 from shoal.core.world import World
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.runtime.loop import returns
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.simulation import Simulation, recorded_takes
@@ -41,7 +45,7 @@ class Recording:
     """A recorded run.
 
     Args:
-        events: each peer's log since the latest start or resume.
+        events: each peer's log since the latest start or resume. Only the part after the last return is kept.
         folder: holds the checkpoints.
         versions: those of Shoal that wrote the `events`; an empty string for an unknown one.
     """
@@ -52,6 +56,9 @@ class Recording:
     events: Mapping[str, Sequence[Event]]
     folder: RunFolder
     versions: Collection[str] = ()
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "events", {peer: _since_return(events) for peer, events in self.events.items()})
 
     @property
     def first_step(self) -> int:
@@ -83,6 +90,10 @@ class Recording:
     def events_of(self, *kinds: str) -> list[Event]:
         """All events of these kinds, peer by peer."""
         return [event for peer in sorted(self.events) for event in self.events[peer] if event.kind in kinds]
+
+
+def _since_return(events: Sequence[Event]) -> Sequence[Event]:
+    return events[max((k for k, event in enumerate(events) if event.kind == returns.RETURNS), default=0) :]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -194,6 +205,8 @@ def _run(
 
 def _with_start(recording: Recording, scratch: RunFolder) -> RunFolder:
     """Copy the checkpoint that the run resumed from into `scratch`, so that the run's own folder is untouched."""
+    for event in recording.events_of(returns.RETURNS)[:1]:
+        returns.record(scratch, TypeAdapter(Returns).validate_python(event.fields))
     if recording.first_step > 0:
         start = step_folder(recording.folder.checkpoints, recording.first_step)
         if not start.is_dir():

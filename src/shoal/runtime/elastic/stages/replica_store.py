@@ -165,18 +165,22 @@ class CheckpointStore:
         shutil.rmtree(checkpoint.step_folder(self.root / version.name, step), ignore_errors=True)
 
     def confirm(self, version: Version, step: int) -> None:
-        """Mark a checkpoint as replicated, and delete the earlier ones but for the last sound one."""
+        """Mark a checkpoint as replicated, and delete the earlier ones but for those that a return may need."""
         stored = self._checkpoints[version.name, step][0]
         kept = stored.path
         (kept / CONFIRMED).touch()
         self.confirmed = max(self.confirmed, step)
         replicated = {key[1] for key, (found, _) in self._checkpoints.items() if (found.path / CONFIRMED).exists()}
         history = soundness.in_meta(stored.meta)
-        sound = history and rotation.last_sound(replicated, history)
+        sound = (
+            ()
+            if history is None
+            else (rotation.last_sound(replicated, history), rotation.next_sound(replicated, history))
+        )
         self._checkpoints = {
             key: entry
             for key, entry in self._checkpoints.items()
-            if key[1] > step or key[1] == sound != step or entry[0].path == kept
+            if key[1] > step or (key[1] < step and key[1] in sound) or entry[0].path == kept
         }
         remaining = {stored.path for stored, _ in self._checkpoints.values()}
         remaining |= {path for path in kept.parent.glob("step-*") if path.name > kept.name}  # yet to be replicated
