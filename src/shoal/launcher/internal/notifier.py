@@ -58,7 +58,6 @@ class MembershipNotifier:
         self._names: dict[str, str] = {}
         self._downloads = DownloadNotes(recorder.note)
         self._stored: RunProgress | None = None
-        self._step_s: float | None = None
         self._received_bytes = 0
         self._noted_at = time.monotonic()
 
@@ -97,18 +96,14 @@ class MembershipNotifier:
                 self._recorder.name_machines(self._names)
 
     def _store_progress(self) -> None:
-        """For ``shoal peers`` and ``shoal watch``. After a change of members, the earlier pace holds at first."""
+        """For ``shoal peers``."""
         progress = self._recorder.progress
-        steps_left = max(0, progress.steps - progress.step)
-        has_advanced = self._stored is None or self._stored.step != progress.step
-        if has_advanced and steps_left and (left_s := progress.time_left) is not None:
-            self._step_s = left_s / steps_left
         latest = RunProgress(
-            step=progress.step,
+            step=progress.steps_done,
             steps=progress.steps,
             loss=progress.loss,
             held_out_loss=progress.held_out,
-            left_s=None if self._step_s is None else self._step_s * steps_left,
+            left_s=progress.time_left,
         )
         if progress.steps and latest != self._stored:
             with suppress(OSError):
