@@ -220,6 +220,38 @@ def test_of_runs_with_several_rates_the_one_with_the_typed_rate_is_resumed(shoal
     assert resumed["folder"] == first["folder"]
 
 
+def test_a_finished_run_goes_back_to_a_kept_checkpoint_and_repeats_its_steps(shoal: Shoal) -> None:
+    for command in ALONE.values():
+        refused = shoal(*command, "--from-step=0")
+        assert refused.status == 2 and "no run" in refused.err and not Path("runs").exists()
+    first = session(shoal, *ALONE["train"], "--steps=4", "--set=run.checkpoint_every=2")
+    finished = weights(first)
+    for step, text in ((3, "write one of 0, 2, 4"), (4, "leaves none")):
+        refused = shoal("train", first["folder"], f"--from-step={step}")
+        assert refused.status == 2 and text in refused.err and len(refused.err.splitlines()) == 1
+    again = session(shoal, *ALONE["train"], "--from-step=2", "--steps=4")
+    assert (again["folder"], again["first_step"], again["step"]) == (first["folder"], 2, 4)
+    torch.testing.assert_close(weights(again), finished, rtol=0, atol=0)
+
+
+def test_friends_go_back_with_a_host_that_resumes_from_an_earlier_step(
+    offline_shoal: Shoal, host: Machine, machines: Callable[[str], Machine], started: list[Program]
+) -> None:
+    started.append(hosting := host.start(*hosted("train"), "--steps=1000000", *ALL_REDUCE, "--json"))
+    guest = machines("friend")
+    started.append(friend := guest.start("join", until(hosting, "invitation")["invitation"], "--json"))
+    members(friend, 2)
+    until(friend, "step")
+    back = ("host", "runs/tiny-open/1", "--from-step=0", "--steps=3")
+    assert "shoal leave" in offline_shoal(*back).err
+    hosting.send_signal(signal.SIGINT)
+    hosting.communicate()
+    assert offline_shoal(*back).status == 0
+    friend.communicate()
+    assert friend.returncode == 0
+    assert checkpoint.committed(guest.home / "runs/tiny-open/1/checkpoints")[-1] == 3
+
+
 def test_a_job_file_keeps_its_typed_workers_and_takes_its_edits(shoal: Shoal) -> None:
     session(shoal, "simulate", "job.toml", "--workers=3", "--steps=2", "--set=run.log_every=1")
     Path("job.toml").write_text(Path("job.toml").read_text().replace("steps = 6", "steps = 4"))

@@ -57,6 +57,7 @@ def finetune(
     threads: int | None = None,
     device: str | None = None,
     resume: bool = False,
+    from_step: int | None = None,
     runs: PathLike = "runs",
     wait: bool = True,
     callback: Callback | None = None,
@@ -100,7 +101,7 @@ def finetune(
     runs = Path(runs)
     data, validation = in_memory.splits_of(data, validation)
     paths = tuple(in_memory.paths_of(data, runs))
-    saved = saved_model(model, tokenizer, runs, resumed_on=paths if resume else None)
+    saved = saved_model(model, tokenizer, runs, resumed_on=paths if resume or from_step is not None else None)
     source = FinetuneSource(
         data=paths,
         validation=() if validation is None else tuple(in_memory.paths_of(validation, runs)),
@@ -119,6 +120,7 @@ def finetune(
         overrides=_overrides(saved.with_settings(settings or {})),
         steps=steps,
         resume=resume,
+        from_step=from_step,
         serve=serve,
         runs=runs,
     )
@@ -152,6 +154,7 @@ def pretrain(
     threads: int | None = None,
     device: str | None = None,
     resume: bool = False,
+    from_step: int | None = None,
     runs: PathLike = "runs",
     wait: bool = True,
     callback: Callback | None = None,
@@ -203,6 +206,7 @@ def pretrain(
         overrides=overrides,
         steps=steps,
         resume=resume,
+        from_step=from_step,
         serve=serve,
         runs=runs,
     )
@@ -230,6 +234,7 @@ def start(
     threads: int | None = None,
     device: str | None = None,
     resume: bool = False,
+    from_step: int | None = None,
     runs: PathLike = "runs",
     quiet: bool = False,
 ) -> Run:
@@ -258,6 +263,7 @@ def start(
         overrides=_overrides(settings),
         steps=steps,
         resume=resume,
+        from_step=from_step,
         serve=serve,
         runs=Path(runs),
     )

@@ -13,6 +13,7 @@ from shoal.cli.options import (
     Address,
     Device,
     DryRun,
+    FromStep,
     Host,
     InviteFor,
     JsonLines,
@@ -98,6 +99,7 @@ def finetune(
     threads: Threads = None,
     device: Device = None,
     resume: Resume = False,
+    from_step: FromStep = None,
     dry_run: DryRun = False,
     runs: Runs = RUNS,
     as_json: JsonLines = False,
@@ -136,6 +138,7 @@ def finetune(
         overrides=tuple(overrides or ()),
         steps=steps,
         resume=resume,
+        from_step=from_step,
         serve=serve,
         runs=runs,
     )

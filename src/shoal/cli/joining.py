@@ -15,6 +15,7 @@ from shoal.cli.options import (
     Address,
     AsJson,
     Device,
+    FromStep,
     InviteFor,
     JobOrRun,
     JsonLines,
@@ -77,6 +78,7 @@ def host(
         bool,
         typer.Option("--resume", help="Resume the named run, or that of this job and data; invitations stay valid."),
     ] = False,
+    from_step: FromStep = None,
     serve: Serve = False,
     steps: Steps = None,
     overrides: Overrides = None,
@@ -113,6 +115,7 @@ def host(
         overrides=tuple(overrides or ()),
         steps=steps,
         resume=resume,
+        from_step=from_step,
         serve=serve,
         runs=runs,
     )

@@ -70,6 +70,10 @@ Resume = Annotated[
     bool,
     typer.Option("--resume", help="Resume the named run, or the newest one of this job and data, if there is one."),
 ]
+FromStep = Annotated[
+    int | None,
+    typer.Option("--from-step", min=0, help="Resume from this earlier checkpoint, or from 0; implies --resume."),
+]
 Steps = Annotated[int | None, typer.Option("--steps", min=1, help="Total steps to train; short for --set run.steps=N.")]
 Host = Annotated[bool, typer.Option("--host", help="Print an invitation with which other machines join.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Write the job file, but do not train.")]

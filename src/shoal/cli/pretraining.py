@@ -12,6 +12,7 @@ from shoal.cli.options import (
     Address,
     Device,
     DryRun,
+    FromStep,
     Host,
     InviteFor,
     JsonLines,
@@ -91,6 +92,7 @@ def pretrain(
     threads: Threads = None,
     device: Device = None,
     resume: Resume = False,
+    from_step: FromStep = None,
     dry_run: DryRun = False,
     runs: Runs = RUNS,
     as_json: JsonLines = False,
@@ -128,6 +130,7 @@ def pretrain(
         overrides=tuple(overrides or ()),
         steps=steps,
         resume=resume,
+        from_step=from_step,
         serve=serve,
         runs=runs,
     )

@@ -14,6 +14,7 @@ from shoal.cli.launching import launch_and_exit
 from shoal.cli.options import (
     ClusterFile,
     Device,
+    FromStep,
     JobOrRun,
     JsonLines,
     Memory,
@@ -103,6 +104,7 @@ def train(
     on: On = None,
     address: ManagerAddress = None,
     resume: Resume = False,
+    from_step: FromStep = None,
     serve: Serve = False,
     steps: Steps = None,
     overrides: Overrides = None,
@@ -146,6 +148,7 @@ def train(
         overrides=tuple(overrides or ()),
         steps=steps,
         resume=resume,
+        from_step=from_step,
         serve=serve,
         runs=runs,
     )
@@ -169,6 +172,7 @@ def simulate(
         ),
     ] = False,
     resume: Resume = False,
+    from_step: FromStep = None,
     steps: Steps = None,
     overrides: Overrides = None,
     recipe: Recipe = None,
@@ -181,7 +185,7 @@ def simulate(
 
     Without --timing the tensors are real, and the losses are bitwise identical to those of real training.
     """
-    if timing and resume:
+    if timing and (resume or from_step is not None):
         raise UserError(
             "nothing to resume: timing mode computes no tensors", key="--resume", hint="leave out one of the two"
         )
@@ -192,6 +196,7 @@ def simulate(
         overrides=tuple(overrides or ()),
         steps=steps,
         resume=resume,
+        from_step=from_step,
         runs=runs,
     )
     launch_and_exit(spec, as_json=as_json)

@@ -246,6 +246,7 @@ class LaunchSpec:
 
     Args:
         overrides: ``"optimizer.lr=1e-4"``, as given to ``--set``.
+        from_step: the checkpoint to go back to. It implies `resume`.
         serve: stay up after the last step.
         runs: the folder of all runs.
     """
@@ -256,12 +257,15 @@ class LaunchSpec:
     overrides: tuple[str, ...] = ()
     steps: int | None = None
     resume: bool = False
+    from_step: int | None = None
     serve: bool = False
     runs: Path = RUNS
 
     def __post_init__(self) -> None:
         if isinstance(self.source, FinetuneSource) and self.source.private and not isinstance(self.placement, Elastic):
             raise _needs_host("--private")
+        if self.from_step is not None:
+            object.__setattr__(self, "resume", True)
 
     def resume_command(self, folder: Path, *, serves: bool) -> str:
         """The command that continues the run in `folder` if ``--resume`` is added. Its job has all that was set."""

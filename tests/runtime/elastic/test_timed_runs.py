@@ -11,7 +11,7 @@ import pytest
 
 from shoal.job import Job
 from shoal.optim.schedules import learning_rate
-from shoal.runtime.loop.settings import Revision, Timed
+from shoal.runtime.loop.settings import Order, Pace, Revision, Timed
 
 HOUR_S = 3600.0
 WEEK_S = 168 * HOUR_S
@@ -57,3 +57,9 @@ def test_a_week_ends_in_time_after_few_revisions_and_its_rate_only_falls(speed: 
 def test_too_few_members_take_longer_for_three_quarters_of_the_steps() -> None:
     revision, _, _ = week(days_and_nights(0.5, 0.0))
     assert revision.steps == 0.75 * PLANNED and revision.pace.seconds > 1.4 * WEEK_S
+
+
+def test_steps_that_were_trained_before_the_run_was_timed_count_towards_its_time() -> None:
+    order = Order(number=1, steps=PLANNED, timed=Timed(seconds=WEEK_S, planned=PLANNED, most=PLANNED))
+    revision = replace(Revision.of(JOB), pace=Pace(step=PLANNED // 4)).ordered(order, JOB)
+    assert revision.pace.seconds == WEEK_S / 4

@@ -56,5 +56,6 @@ def launch_on(spec: LaunchSpec, emit: Emit) -> int:
         needs_gpus=needs_gpus,
         memory_bytes=max((device.memory_bytes for device in devices if device.kind == "cpu"), default=WORKER_BYTES),
     )
-    arguments = [*spec.typed_words(), *option_words(resume=spec.resume, json=managed.prints_json, steps=spec.steps)]
+    options = option_words(resume=spec.resume, from_step=spec.from_step, json=managed.prints_json, steps=spec.steps)
+    arguments = [*spec.typed_words(), *options]
     return launch(request, arguments, job=job, job_file=job_file, runs=spec.runs, note=lambda text: emit(Advice(text)))

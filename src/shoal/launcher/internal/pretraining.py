@@ -133,6 +133,7 @@ def _continued(
     recipe = continuation.recipe_of(request.job)
     assert recipe is not None and request.folder is not None
     before = Given.read(request.folder.given)
+    pace = present_revision(request.folder, request.job).pace
     options = request.given.options
     has_new_timing = any(options.get(name) != before.options.get(name) for name in TIMING_OPTIONS)
     time_s = dial.time_s if has_new_timing else None
@@ -149,9 +150,9 @@ def _continued(
         if dial.time_s is None and TIME in options:
             request = replace(request, given=replace(request.given, options={**options, TIME: 0.0}))
     expectation = None
-    pace = present_revision(request.folder, request.job).pace
     if time_s is not None and not lengths and not source.cards and pace.step_s and request.time_s is not None:
-        steps = pace.step + round((time_s - pace.seconds) / pace.step_s)  # at the speed of its members so far
+        done = pace.step if request.from_step is None else request.from_step
+        steps = done + round((time_s - pace.seconds) / pace.step_s)  # at the speed of its members so far
         request = continuation.with_length(request, max(1, steps), "--time", source.time)
     elif time_s is not None or (source.cards and not pace.step_s):
         machines = _Machines.of(spec, options)
@@ -159,7 +160,7 @@ def _continued(
             step_s = machines.step_time(Draft(request.given.source), recipe)
         if time_s is not None and not lengths:
             request = continuation.with_length(request, filling(time_s, recipe, step_s).steps, "--time", source.time)
-        steps_left = max(0, request.job.run.steps - continuation.steps_done(request))
+        steps_left = max(0, request.job.run.steps - request.steps_done)
         expectation = machines.expectation(run_seconds(steps_left, step_s))
     spec = with_stored_job(spec, request, emit)
     if expectation is not None:

@@ -41,7 +41,8 @@ def request_of(spec: LaunchSpec, command: Given | None = None) -> Request:
     if command is None:
         command = Given(options=machine_options(spec) | ({RECIPE: source.recipe} if source.recipe else {}))
     world = world_of(spec)
-    return resuming.request(source.path, overrides, runs=spec.runs, world=world, resume=spec.resume, command=command)
+    request = resuming.request(source.path, overrides, runs=spec.runs, world=world, resume=spec.resume, command=command)
+    return resuming.going_back(request, spec.from_step)
 
 
 def machine_options(spec: LaunchSpec) -> dict[str, Any]:
@@ -69,7 +70,7 @@ def repeated(
     with warnings.catch_warnings(action="ignore", category=Notice):  # the run shows those that hold
         stored_jobs = [job for job in map(stored_job, folders) if job is not None and is_wanted(job)]
         if not stored_jobs:
-            return None
+            return resuming.refuse_going_back(spec.from_step)
         inputs = {name: table for name, table in typed.source.raw.items() if name in ("model", "data", "grpo")}
         inputs["model"] = {key: value for key, value in inputs.get("model", {}).items() if key != "adapt"}
         choose_files(typed, Draft(Source(raw=inputs)).any_job(), stored_jobs)
@@ -77,4 +78,6 @@ def repeated(
     source = Source(raw={"folder": str(Path.cwd())}).overridden(as_overrides(values))
     command = Given(typed=typed_in(source), options=options)
     found = resuming.found(source, command, runs=spec.runs, world=world, is_wanted=is_wanted)
-    return found if found is not None and found.stored is not None else None
+    if found is None or found.stored is None:
+        return resuming.refuse_going_back(spec.from_step)
+    return resuming.going_back(found, spec.from_step)

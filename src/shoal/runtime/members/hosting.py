@@ -11,6 +11,7 @@ from pathlib import Path
 from shoal.core.state.checkpoint import committed
 from shoal.errors import Notice, UserError
 from shoal.job.paths import absolute
+from shoal.runtime.loop import returns
 from shoal.runtime.loop.settings import Order
 from shoal.runtime.members import known_runs, orders
 from shoal.runtime.members.joining import (
@@ -79,6 +80,8 @@ def begin(
     refuse_twice(charter.run)
     is_resumed = stored is not None and wanted.stored is not None
     order = orders.order_of(wanted) if is_resumed else None
+    if stored is not None and wanted.from_step is not None:
+        stored.rights.refuse_unless_organiser("take the run back")
     workers = workers_of(job, workers)
     names = names_here(charter, label, workers, before)
     reach = reach.settled(stored.reach if stored else None, probe=True)
@@ -99,6 +102,8 @@ def begin(
         stored.know(contacts)
         if rejoined := _join_members(wanted, label=label, workers=workers, reach=reach, resources=resources):
             _place(order, wanted)
+            if wanted.from_step is not None:
+                returns.order(rejoined.folder, wanted.from_step)
             return rejoined
         reach.await_port()
         fetch_base_model(job)
@@ -115,7 +120,7 @@ def begin(
         if reserved and stored is None:
             network.rights.appoint(())
         if not is_resumed:
-            orders.start(prepared.folder, prepared.job, wanted.time_s)
+            orders.start(prepared.folder, prepared.job, wanted)
         _place(order, wanted)
         pack(prepared, network.root)
         network.note_needs(needs_text(prepared.job, prepared.plan))
@@ -143,6 +148,9 @@ def hand_over(wanted: Request) -> Path | None:
     active = active_run(NetworkFolder(folder.root).charter.run)
     if active is None or active.folder != folder.root.resolve():
         return None
+    if wanted.from_step is not None:
+        hint = "type `shoal leave`, and repeat this command; the other members then go back too"
+        raise UserError("this machine is training the run", key="--from-step", value=wanted.from_step, hint=hint)
     orders.refuse_other_changes(wanted, wanted.stored, "here")
     if (order := orders.order_of(wanted)) is None:
         return None

@@ -5,12 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 
 from shoal.core import loading
+from shoal.errors import UserError
 from shoal.job import Job
-from shoal.runtime.loop.settings import Order, Revision, Timed, store, stored
+from shoal.runtime.loop.settings import Order, Pace, Revision, Timed, store, stored
 from shoal.runtime.preparation import resumed_inputs
 from shoal.runtime.preparation.pretraining.scaling import MOST_PASSES
 from shoal.runtime.preparation.stored_runs import Request
 from shoal.runtime.roster.credentials import NetworkFolder
+from shoal.runtime.scripts.jobs import is_shared
 from shoal.runtime.worker import RunFolder
 from shoal.utils.system import quoted
 
@@ -30,9 +32,10 @@ def order_of(wanted: Request) -> Order | None:
     job = wanted.job
     present = present_revision(wanted.folder, wanted.stored)
     order = Order(number=max(round(1000 * network.now()), present.end_order + 1, present.optimizer_order + 1))
-    if not END_KEYS.isdisjoint(wanted.changed) or wanted.time_s is not None:
+    kept_s = present.timed and present.timed.seconds
+    if not END_KEYS.isdisjoint(wanted.changed) or wanted.time_s not in (None, kept_s):
         job = loading.with_steps(job)
-        if job.run.steps != present.steps or wanted.time_s != (present.timed and present.timed.seconds):
+        if job.run.steps != present.steps or wanted.time_s != kept_s:
             order = replace(order, steps=job.run.steps, timed=_timed(job, wanted.time_s))
     if "optimizer.lr" in wanted.changed and job.optimizer.lr != present.lr:
         order.optimizer["lr"] = job.optimizer.lr
@@ -40,6 +43,8 @@ def order_of(wanted: Request) -> Order | None:
         order.optimizer["clip"] = job.optimizer.clip
     if order.steps is None and not order.optimizer:
         return None
+    if is_shared(job):
+        raise UserError("its scripts set the end and the rate of this run", file=str(wanted.folder.root))
     network.rights.refuse_unless_organiser("change the run's settings")
     return order
 
@@ -69,11 +74,13 @@ def place(order: Order, folder: RunFolder, before: Job) -> None:
     store(order, folder.order)
 
 
-def start(folder: RunFolder, job: Job, time_s: float | None) -> None:
-    """Give a new elastic run its first revision, with which it keeps to `time_s`. Errors as for `place`."""
+def start(folder: RunFolder, job: Job, wanted: Request) -> None:
+    """Give a run that is first hosted its revision, with the time that is `wanted`. Errors as for `place`."""
     folder.order.unlink(missing_ok=True)
-    timed = _timed(job, time_s)
-    store(replace(Revision.of(job), timed=timed, end_order=int(timed is not None)), folder.revision)
+    revision = replace(Revision.of(job), pace=Pace(step=wanted.steps_done))
+    if (timed := _timed(job, wanted.time_s)) is not None:
+        revision = revision.ordered(Order(number=1, steps=job.run.steps, timed=timed), job)
+    store(revision, folder.revision)
 
 
 def refuse_other_changes(wanted: Request, theirs: Job, where: str) -> None:

@@ -29,7 +29,7 @@ from shoal.job.paths import without_local_keys
 from shoal.job.stored import load_stored
 from shoal.planners import planning
 from shoal.planners.sync import traits_of
-from shoal.runtime.loop import settings
+from shoal.runtime.loop import returns, settings
 from shoal.runtime.loop.resume_checks import refuse_to_resume
 from shoal.runtime.loop.settings import Revision
 from shoal.runtime.preparation import private_data, relocation, resumed_inputs, resuming, world_change
@@ -207,7 +207,7 @@ def prepare(
     reference = _reference(fitted.job, requested.folder) if weights else None
 
     if requested.folder is not None:
-        _check_resumable(fitted.job, requested.folder)
+        _check_resumable(fitted.job, requested.folder, requested.from_step)
     prepared = Prepared(
         job=jobs.with_default_options(fitted.job),
         cluster=cluster,
@@ -329,9 +329,15 @@ def _run_folder(job: Job, requested: Request, runs: Path, world: World, used: Ca
         raise cannot_write(error, runs) from error
 
 
-def _check_resumable(job: Job, folder: RunFolder) -> None:
+def _check_resumable(job: Job, folder: RunFolder, from_step: int | None) -> None:
     """Refuse a job that cannot go on from the checkpoint in `folder`, and say if its data has changed."""
-    refuse_to_resume(folder.checkpoints, job)
+    if from_step is None:
+        refuse_to_resume(folder.checkpoints, job)
+    elif from_step < job.run.steps:
+        refuse_to_resume(folder.checkpoints, job, if_finished=None)
+    else:
+        problem = f"that leaves none of the run's {job.run.steps:,} steps to do"
+        raise UserError(problem, key="--from-step", value=from_step, hint="lower it, or raise the total with --steps")
     resumed_inputs.refuse_other_classes(job, folder)
     resumed_inputs.note_changed_data(job, folder)
 
@@ -359,7 +365,7 @@ def _resumed(prepared: Prepared, requested: Request) -> Prepared:
 def _rise_of_rate(job: Job, before: Job, requested: Request) -> str:
     assert requested.folder is not None
     revision = settings.stored(Revision, requested.folder.revision) or Revision.of(before)
-    return Revision.of(job).rise_since(revision, max(committed(requested.folder.checkpoints), default=0), job)
+    return Revision.of(job).rise_since(revision, requested.steps_done, job)
 
 
 def _shown(value: object) -> str:
@@ -386,6 +392,8 @@ def _stored(prepared: Prepared, requested: Request, world: World, *, with_inputs
                 prepared = replace(prepared, job=relocation.store(prepared.job, folder, world))
             write(folder, texts(prepared))
             given.write(folder.given)
+            if requested.from_step is not None:
+                returns.order(folder, requested.from_step)
     except OSError as error:
         raise cannot_write(error, folder.root) from error
     return prepared

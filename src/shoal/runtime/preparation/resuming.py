@@ -12,6 +12,7 @@ from shoal.job import Job, migrations
 from shoal.job.given import Given, typed_in, updated
 from shoal.job.job import from_source
 from shoal.job.paths import DATA_KEYS, LOCAL_KEYS, MODEL_KEYS
+from shoal.runtime.loop.returns import checkpoint_steps
 from shoal.runtime.preparation import relocation, rereading, resumed_inputs, run_choice, world_change
 from shoal.runtime.preparation.stored_runs import COMMANDS, Request, World, is_run, run_name, stored_job, world_of
 from shoal.runtime.worker import RunFolder
@@ -99,6 +100,29 @@ def found(
     if not (chosen.has_checkpoint or chosen.moves or members_may_have_state):
         return replace(chosen, stored=None)
     return _checked(chosen, world, names_data=True)
+
+
+def going_back(wanted: Request, step: int | None) -> Request:
+    """`wanted` from the checkpoint of `step`, if that is given.
+
+    Raises:
+        UserError: it resumes no run, or that has no such checkpoint.
+    """
+    if step is None or wanted.folder is None or wanted.stored is None:
+        refuse_going_back(step)
+        return wanted
+    kept = sorted({0, *checkpoint_steps(wanted.folder)})
+    if step not in kept:
+        problem = f"{wanted.folder.root} has no checkpoint of that step"
+        raise UserError(problem, key="--from-step", value=step, hint=f"write one of {', '.join(map(str, kept))}")
+    return replace(wanted, from_step=step)
+
+
+def refuse_going_back(step: int | None) -> None:
+    """Raise a `UserError` if a `step` is given to go back to, although no run was found to resume."""
+    if step is not None:
+        hint = "name the run's folder, or leave it out to start a new run"
+        raise UserError("there is no run with a checkpoint to resume", key="--from-step", value=step, hint=hint)
 
 
 def stored_folders(runs: Path, name: str, world: World) -> list[RunFolder]:

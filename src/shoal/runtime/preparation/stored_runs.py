@@ -41,6 +41,7 @@ class Request:
         named: the user has named the run.
         moves: the run was trained alone and is now hosted, or the reverse. It goes on in a new folder.
         time_s: the training time that a hosted run is to keep to from now on.
+        from_step: the checkpoint to go back to.
     """
 
     job: Job
@@ -52,10 +53,18 @@ class Request:
     named: bool = False
     moves: bool = False
     time_s: float | None = None
+    from_step: int | None = None
 
     @property
     def has_checkpoint(self) -> bool:
         return self.folder is not None and bool(checkpoint.committed(self.folder.checkpoints))
+
+    @property
+    def steps_done(self) -> int:
+        """The steps of the checkpoint that it goes on from."""
+        if self.folder is None or self.from_step is not None:
+            return self.from_step or 0
+        return max(checkpoint.committed(self.folder.checkpoints), default=0)
 
     def changes(self, job: Job) -> dict[str, tuple[object, object]]:
         """Each of the `changed` keys whose value in `job` is not the stored one → both values, the stored one first."""

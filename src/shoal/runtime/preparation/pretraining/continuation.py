@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from shoal.core import prompts
-from shoal.core.state.checkpoint import committed
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.preparation.choices.draft import Draft
@@ -35,11 +34,6 @@ def has_size(stored: Job, typed: Draft, parameters: int | None) -> bool:
     return 1 / SIZE_TOLERANCE < recipe.shape.parameters / asked.parameters < SIZE_TOLERANCE
 
 
-def steps_done(request: Request) -> int:
-    assert request.folder is not None
-    return max(committed(request.folder.checkpoints), default=0)
-
-
 def with_length(request: Request, steps: int, option: str, value: str | None) -> Request:
     """`request` with the `steps` in total that `option` asks for with its `value`.
 
@@ -48,7 +42,7 @@ def with_length(request: Request, steps: int, option: str, value: str | None) ->
     """
     if steps == request.job.run.steps:
         return replace(request, changed=[*request.changed, "run.steps"])
-    if steps <= (done := steps_done(request)):
+    if steps <= (done := request.steps_done):
         problem = f"that makes {steps:,} steps, and the run has done {done:,}"
         raise UserError(problem, key=option, value=value, hint="it is the total, so raise it")
     if steps > limits.STEPS:
