@@ -8,6 +8,10 @@ from dataclasses import replace
 
 import pytest
 
+from runtime.elastic import lost_work
+from runtime.elastic.playing import play
+from runtime.elastic.schedules import Event
+from runtime.elastic.test_invariants import CALM
 from runtime.worker.hosted import Members, Session
 from runtime.worker.test_adaptive import ALONE_S, BATCH, FAST, RUN, homes, plan_of
 from shoal.core.world import Peer
@@ -16,6 +20,7 @@ from shoal.runtime.elastic.last_holder import IS_LAST, LEFT_BEHIND
 from shoal.runtime.elastic.replicas import lost_steps
 from shoal.runtime.elastic.replicas.lost_steps import DISCARDED, GOES_BACK
 from shoal.runtime.loop.attendance import Attendance, Furthest
+from shoal.runtime.worker import Report
 from shoal.simulation.virtual.faults import Arrive, Crash
 
 pytestmark = pytest.mark.system
@@ -149,3 +154,15 @@ def test_steps_that_a_return_takes_back_do_not_count_as_heard_of():
     returned.merge(sleeper)
     sleeper.merge(returned)
     assert sleeper.furthest == returned.furthest == Furthest(generation=1, step=80)
+
+
+def test_the_invariant_of_the_schedules_notices_silence(tmp_path):
+    sleep = Event(1.5 * CALM.step_s, "sleep", ("b",), seconds=6 * CALM.step_s, redial_s=2.5 * CALM.step_s)
+    played = play(replace(CALM, steps=40, events=(sleep, Event(15 * CALM.step_s, "ctrl-c", ("c",)))), tmp_path)
+    assert not [*lost_work.problems(played)]
+    sleeper = played.last_launch("b")
+    sleeper.reports = [(at, report) for at, report in sleeper.reports if report.kind != "note"]
+    sleeper.reports.insert(0, (0.0, Report.unchecked("step", {"step": 5})))
+    setback, discard = lost_work.problems(played)
+    assert "silently takes step 0" in setback
+    assert "b loses its steps" in discard
