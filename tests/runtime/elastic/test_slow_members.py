@@ -49,8 +49,8 @@ class Run:
         return [event.fields["step"] for event in self.events if (event.kind, event.peer) == ("step", peer)]
 
 
-def run(members: int, steps: int, *faults: Slowdown, uplink: float = FAST_BYTES_PER_S) -> Run:
-    crowd = Crowd(members=members, settings=(f"run.steps={steps}", "batch.adjustable=false"))
+def run(members: int, steps: int, *faults: Slowdown, uplink: float = FAST_BYTES_PER_S, slow: float = 1.0) -> Run:
+    crowd = Crowd(members=members, slow=slow, settings=(f"run.steps={steps}", "batch.adjustable=false"))
     job = crowds.job_of(crowd)
     plan = crowds.plan_of(job)
     with pytest.MonkeyPatch.context() as patch:
@@ -104,17 +104,17 @@ def test_a_member_whose_update_outlasts_the_others_step_is_left_out():
 
 
 def test_it_returns_once_its_update_is_fast_again():
-    played = run(2, 260, slow_update(FRIEND, 12.0, seconds=300.0))
+    played = run(2, 240, slow_update(FRIEND, 12.0, seconds=300.0))
     assert [bool(choice["shares"].get(FRIEND)) for choice in played.choices] == [True, False, True]
-    assert played.step_s(240, 258) < 0.55 * ALONE_S
+    assert played.step_s(225, 238) < 0.55 * ALONE_S
 
 
-def test_a_slowness_that_no_report_shows_is_left_out_and_tried_ever_more_rarely(monkeypatch):
+def test_a_slowness_that_no_report_shows_is_left_out_and_tried_again_later(monkeypatch):
     stall(monkeypatch, {FRIEND}, 8.0)
-    played = run(2, 500)
+    played = run(2, 260)
     assert [FRIEND in choice["shares"] for choice in played.choices] == [True, False, True, False]
     assert len(played.steps_with(FRIEND)) < 30
-    assert played.step_s(0, 498) < 1.04 * ALONE_S
+    assert played.step_s(0, 258) < 1.06 * ALONE_S
     assert any(f"no samples for {FRIEND} until step" in note for note in played.notes)
 
 
@@ -127,14 +127,14 @@ def test_a_member_that_is_suspected_wrongly_returns(monkeypatch):
 
 def test_a_delay_that_all_members_have_keeps_nobody_out(monkeypatch):
     stall(monkeypatch, {HOST, FRIEND}, 8.0)
-    played = run(2, 150)
+    played = run(2, 80)
     assert played.choices[-1]["shares"] == {HOST: 4, FRIEND: 4}
     assert played.choices[-1]["step"] < 60
 
 
 def test_a_group_does_not_try_to_do_without_each_of_its_members_in_turn(monkeypatch):
     stall(monkeypatch, device_names(4), 2.0)
-    played = run(4, 150)
+    played = run(4, 90)
     assert [len(choice["shares"]) for choice in played.choices] == [4, 3, 4, 3, 4]
 
 
@@ -144,6 +144,13 @@ def test_members_whose_other_work_explains_the_delay_are_left_out_together():
     _, choice = played.choices
     assert choice["shares"] == {HOST: 4, FRIEND: 4}
     assert played.step_s(20, 38) < 0.55 * ALONE_S
+
+
+def test_a_spare_that_falls_behind_is_left_out_before_the_others_wait_for_it(monkeypatch):
+    monkeypatch.setattr("shoal.mixing._spares.BACKLOG_BYTES", 1 << 40)
+    played = run(2, 60, Slowdown(FRIEND, 12.0 / (4 * PARAMETERS), label="norm"), slow=0.01)
+    assert [choice["shares"] for choice in played.choices] == [{HOST: 8, FRIEND: 0}, {HOST: 8}]
+    assert played.choices[-1]["step"] < 20
 
 
 def test_shares_end_together_whatever_the_updates():

@@ -63,8 +63,8 @@ class EpochForecast(ABC):
         """As `gain_with_speeds`, if that member's update takes this long; 0.0 stands for an unknown time."""
         return 1.0
 
-    def changes_at(self, pace: Pace, done: int) -> bool:
-        """Whether a new decision would differ, now that `done` steps are done, if all had this member's `pace`."""
+    def changes_at(self, paces: Mapping[Peer, Pace], done: int) -> bool:
+        """Whether a new decision would differ, now that `done` steps are done, at these `paces`."""
         return False
 
     def slack_s(self) -> float:

@@ -4,7 +4,7 @@ Shares, cuts and codecs are fixed for an epoch. The monitor compares what it see
 
 * **Speeds.** It asks for an epoch at once if a step takes several times too long, and otherwise when the rest of the
   run repays it. A member without samples computes a few now and then, to notice that it has become faster.
-* **Steps.** Two workers ask for an epoch if they stay so much longer than predicted that the run may be faster
+* **Steps.** It asks for an epoch if they stay so much longer than predicted that the run may be faster
   without a member, or if a member that was left out for that is due to return.
 * **Links.** They are measured again if they delay step after step. No wait shows that a link has become faster, so a
   run that would gain from that tests it now and then. `StallWatch` ends waits that cannot be afforded.
@@ -28,7 +28,7 @@ from shoal.runtime.elastic.forecast import EpochForecast
 from shoal.runtime.elastic.known_links import KnownLinks
 from shoal.runtime.elastic.link_tests import MAX_PING_BYTES, LastingDelay, LinkTests
 from shoal.runtime.elastic.links import SMALL_GROUP, slow_paths
-from shoal.runtime.elastic.pace import PaceMeter, StepTime, retry_s
+from shoal.runtime.elastic.pace import Pace, PaceMeter, StepTime, retry_s
 from shoal.runtime.elastic.reports import Reports
 from shoal.runtime.elastic.speed import SUDDEN, SpeedMeter
 from shoal.runtime.elastic.stalls import LONGEST_STALL_S, STALL_S, StallLimits, StallWatch
@@ -277,16 +277,21 @@ class Monitor:
         self.judge_speeds(done, {self._world.me: self.speed.samples_per_s})
 
     def _judge_pace(self, done: int, time: StepTime) -> None:
-        """One worker would not do: it takes its own work for that of all."""
+        """Two workers judge for all, since each takes its own work for everybody's. Any other member speaks up only if
+        its own work outlasts a step: a spare that falls behind delays nobody at first."""
         forecast = self._forecast_if_compared
         if forecast is None or not self._can_measure(forecast):
             return
         window_s = self._speed_backoff * PATIENCE * self._agreement_s
         meter = self.speed.steps
         is_known = meter.record(time, steps=self._speed_backoff * forecast.bundle, seconds=window_s)
-        is_due = is_known and self._world.me in self._workers[:2] and forecast.seconds(self.steps - done) > window_s
-        if is_due and forecast.changes_at(meter.pace, done):
-            self.renew(f"steps take {meter.pace.step_s:.3g} s, so other members should train")
+        if not is_known or forecast.seconds(self.steps - done) <= window_s:
+            return
+        pace = meter.pace
+        is_judge = self._world.me in self._workers[:2]
+        paces = dict.fromkeys(self._workers, pace if is_judge else Pace(pace.step_s)) | {self._world.me: pace}
+        if (is_judge or pace.other_s > forecast.step_s) and forecast.changes_at(paces, done):
+            self.renew(f"steps take {pace.step_s:.3g} s, so other members should train")
 
     def judge_speeds(self, done: int, speeds: Mapping[Peer, float]) -> None:
         """Ask for an epoch if these `speeds` have already cost as much as moving, and the rest of the run repays it."""

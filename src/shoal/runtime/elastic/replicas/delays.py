@@ -41,9 +41,10 @@ def with_delays(tuner: Tuner, paces: Mapping[Peer, Pace], *, done: int, seniorit
 def _findings(
     tuner: Tuner, present: Choice, paces: Mapping[Peer, Pace], seniority: Sequence[Peer]
 ) -> dict[Peer, Delay]:
-    """The delays that change. Work that all members have is nobody's fault."""
+    """The delays that change. Work that all have is nobody's fault. A spare that lags is waited for in the end."""
     delays = tuner.delays
-    step_s = median(pace.step_s for pace in paces.values())
+    of_spares = [pace.step_s for peer, pace in paces.items() if not present.shares[peer]]
+    step_s = max([median(pace.step_s for pace in paces.values()), *of_spares])
     cost_s = step_s / (present.stride * present.progress)
     left_out = [peer for peer, delay in delays.items() if delay.seconds and peer not in present.shares]
     if cleared := [peer for peer in left_out if CHANGE_MARGIN * cost_s > delays[peer].cost_s]:

@@ -67,8 +67,7 @@ class ReplicaForecast(EpochForecast):
             self._update_gains[change] = tuner.gain(self.choice, peer, tuner.speeds[peer]) if change else 1.0
         return self._update_gains[change]
 
-    def changes_at(self, pace: Pace, done: int) -> bool:
-        paces = dict.fromkeys(self.choice.workers, pace)
+    def changes_at(self, paces: Mapping[Peer, Pace], done: int) -> bool:
         tuner = with_delays(self.tuner, paces, done=done, seniority=self.seniority)
         tuner = replace(tuner, steps=tuner.done + tuner.steps - done, done=done)
         return tuner.delays != self.choice.delays and tuner.choose().shares.keys() != self.choice.shares.keys()
