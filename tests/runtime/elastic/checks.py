@@ -7,7 +7,7 @@ from itertools import combinations, pairwise
 
 import torch
 
-from runtime.elastic import invariants, materials
+from runtime.elastic import invariants, materials, slow_members
 from runtime.elastic.playing import Launch, Played
 from runtime.elastic.schedules import ADAPTIVE, BATCH, DETECTION_S, MOST_STRIDE, SLOW, TIMING, Schedule
 from shoal.core.state import checkpoint
@@ -295,8 +295,9 @@ def allowed_s(schedule: Schedule) -> tuple[float, str]:
     weights_s = 4 * alone.parameters / materials.uplink_bytes_per_s(schedule)
     bounds = []
     for member, speed in schedule.speeds.items():
-        if schedule.stays(member):
+        if schedule.stays(member) and (schedule.slow is None or member != schedule.slow.member):
             ready_at = schedule.ready_at(member) + (weights_s if schedule.arrival(member) else 0.0)
+            ready_at += slow_members.allowance_s(schedule)
             bounds.append((ready_at + SLOWDOWN * alone.seconds / speed, member))
     return min(bounds)
 
@@ -315,6 +316,8 @@ def _time(played: Played) -> Iterator[str]:
         launch = played.finishers[member]
         returns_at = schedule.returns_at(member) or 0.0
         own_step_s = schedule.step_s / schedule.speeds[member]  # one that wakes may have begun a step alone
+        if schedule.slow is not None and member == schedule.slow.member:
+            own_step_s += schedule.slow.step_s
         if any(at > returns_at and _is_earlier_evaluation(report, schedule) for at, report in launch.reports):
             own_step_s *= 1 + EVALUATION_STEPS
         due = max(bound_s, returns_at + own_step_s + 2 * DETECTION_S) + transfers_s
@@ -356,6 +359,8 @@ def ingredients(played: Played) -> set[str]:
         "half of the workers faulty": invariants.sound_until(played) < schedule.steps,
         "two faulty members": len(schedule.defects) > 1,
         "faulty member set aside": bool(invariants.set_aside(played)),
+        "slow update": schedule.slow is not None and schedule.slow.label == "update",
+        "unreported slowness": schedule.slow is not None and schedule.slow.label != "update",
         "strides": any(sum(each["shares"].values()) > schedule.batch for each in choices),
         "shards": bool(played.events_of("shards")),
         "full disk": any(disk.has_made_room for disk in played.disks.values()),

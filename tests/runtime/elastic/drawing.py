@@ -7,7 +7,8 @@ without an adapter keeps one copy of each shard, so only one of its members fail
 
 **Later seeds.** From `WIDER_FROM` on, a schedule may also have routers, and one path that is cut or slow. From
 `CLUBS_FROM` on, it may have the kinds of `wider`, or be one of `large_groups`, and still later ones have finite
-`disks` and `revisions`. Each of these has its own random numbers, so that a new kind leaves earlier seeds as they are.
+`disks`, `revisions` and `slow_members`. Each of these has its own random numbers, so that a new kind leaves earlier
+seeds as they are.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
 
-from runtime.elastic import disks, large_groups, revisions, wider
+from runtime.elastic import disks, large_groups, revisions, slow_members, wider
 from runtime.elastic.schedules import (
     ADAPTIVE,
     AWAY,
@@ -41,7 +42,7 @@ TIMING_SHARE = 0.1
 
 
 def draw(seed: int) -> Schedule:
-    return revisions.with_revision(disks.with_disks(_draw(seed)))
+    return slow_members.with_slow_member(revisions.with_revision(disks.with_disks(_draw(seed))))
 
 
 def _draw(seed: int) -> Schedule:

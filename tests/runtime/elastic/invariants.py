@@ -8,7 +8,7 @@ from itertools import combinations, pairwise
 
 import torch
 
-from runtime.elastic import disks, materials, revisions
+from runtime.elastic import disks, materials, revisions, slow_members
 from runtime.elastic.large_groups import QUIET_S
 from runtime.elastic.playing import Launch, Played
 from runtime.elastic.schedules import AWAY, DETECTION_S, FOR_GOOD, SLOW, TIMING, Event
@@ -32,7 +32,7 @@ def problems(played: Played) -> list[str]:
     checks = (
         *(_lasting_result, _admitted_differences, _no_repeated_work, _true_ending, _true_second_ending),
         *(_bounded_weights, _lasting_suspicion),
-        *(_cheap_cuts, _cheap_slow_paths, _true_notes),
+        *(_cheap_cuts, _cheap_slow_paths, _true_notes, _no_lasting_slowdown),
         *(_settled_roles, _used_transfers, _held_shards, _one_revision),
     )
     return [problem for check in checks for problem in check(played)]
@@ -341,6 +341,10 @@ def _used_transfers(played: Played) -> Iterator[str]:
             failures = [event for event in played.schedule.events if event.kind not in ("join", "relaunch")]
             if not has_trained and not any(e.at < second and first < e.until + NOTICE_S for e in failures):
                 yield f"roles: {launch.member} receives the model at {first:.0f} s and at {second:.0f} s, in vain"
+
+
+def _no_lasting_slowdown(played: Played) -> Iterator[str]:
+    return slow_members.problems(played.schedule, played.events)
 
 
 def _held_shards(played: Played) -> Iterator[str]:

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from runtime.elastic import materials, revisions, test_faulty_members
+from runtime.elastic import materials, revisions, slow_members, test_faulty_members
 from runtime.elastic.disks import Disk, DiskUse
 from runtime.elastic.schedules import MOST_STRIDE, TIMING, Event, Schedule
 from shoal.core.world import World
@@ -161,6 +161,7 @@ def _needed_s(schedule: Schedule) -> float:
         return last_event
     alone_s = materials.alone(schedule).seconds / schedule.speeds[schedule.anchor]
     transfers_s = len(schedule.speeds) * materials.transfer_s(schedule)
+    last_event += slow_members.allowance_s(schedule)
     return last_event + _keep_s(schedule) + PATIENCE * (alone_s + schedule.host_step_s + transfers_s)
 
 
@@ -282,6 +283,7 @@ def faults_of(schedule: Schedule) -> list[Fault]:
     faults = [fault for event in schedule.events for fault in _faults(schedule, event)]
     if schedule.redial_s:
         faults += [Router(member, schedule.redial_s) for member in schedule.speeds if member != schedule.host]
+    faults += slow_members.faults_of(schedule)
     if schedule.jitter_s:
         faults.append(Delay(schedule.jitter_s, schedule.seed))
     return faults

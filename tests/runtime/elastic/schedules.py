@@ -117,6 +117,19 @@ class Revised:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SlowMember:
+    """From `at` on, the computations of `member` with this `label` take `step_s` longer in each step."""
+
+    member: str
+    at: float
+    step_s: float
+    label: str
+
+    def __str__(self) -> str:
+        return f"slow: {self.member}, whose {self.label} takes {self.step_s:g} s longer from {self.at:.1f} s on"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Schedule:
     """One run.
 
@@ -153,6 +166,7 @@ class Schedule:
     has_shards: bool = False
     disk_blocks: dict[str, int] = field(default_factory=dict)
     defects: tuple[Defect, ...] = ()
+    slow: SlowMember | None = None
     revised: Revised | None = None
     events: tuple[Event, ...] = ()
 
@@ -225,6 +239,7 @@ class Schedule:
             for member, speed in self.speeds.items()
         ]
         lines = [f"seed {self.seed}: {job}; {links}{jitter}{routers}", f"speeds: {'; '.join(members)}"]
+        lines += [] if self.slow is None else [str(self.slow)]
         return "\n".join([*lines, *map(str, self.defects), *map(str, self.events)])
 
 

@@ -13,8 +13,9 @@ import pytest
 from runtime.elastic import checks, invariants, large_groups, materials
 from runtime.elastic.drawing import draw
 from runtime.elastic.playing import Played, play
-from runtime.elastic.schedules import Defect, Event, Revised, Schedule
+from runtime.elastic.schedules import Defect, Event, Revised, Schedule, SlowMember
 from shoal.mixing import _bounds
+from shoal.runtime.elastic.monitor import Monitor
 from shoal.runtime.worker import Report
 
 pytestmark = pytest.mark.system
@@ -176,6 +177,13 @@ def test_a_check_notices(
     mutate(played)
     problems = checks.problems(played)
     assert [each for each in beginnings if not any(problem.startswith(each) for problem in problems)] == [], problems
+
+
+def test_a_check_notices_a_slow_member_that_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Monitor, "renew", lambda monitor, reason: None)
+    slow = SlowMember(member="b", at=0.0, step_s=10.0, label="update")
+    schedule = replace(FAULTY, period=0, steps=16, defects=(), slow=slow)
+    assert any(problem.startswith("pace:") for problem in invariants.problems(play(schedule, tmp_path)))
 
 
 def test_a_check_notices_weights_without_bounds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

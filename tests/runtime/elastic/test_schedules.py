@@ -59,6 +59,8 @@ COVERED = {
     99525: {"weak host", "sleep"},  # a joiner takes its first step while a member that has woken is on standby
     130197: {"revision that was missed", "sleep"},
     130046: {"full disk of an origin"},
+    130000: {"slow update"},
+    130184: {"unreported slowness"},  # the slow member is a spare, which falls behind
     235: {"relaunch", "latecomer", "hand-over"},
 }
 """Seed → what it is played for."""
