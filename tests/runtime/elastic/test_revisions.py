@@ -115,7 +115,7 @@ def test_an_organiser_who_has_been_away_changes_the_rate_but_not_the_end_that_th
 
 def timed_run(root: Path, timed: Timed, *faults: Arrive | Crash) -> tuple[dict[Peer, Outcome], float, list[str]]:
     """In timing mode, the host begins alone. Returns the outcomes, the time of the end, and the host's notes."""
-    settings = f"run.steps={timed.planned}", "schedule={name='linear', warmup=0, decay=0.9}", "mixing.name='all-reduce'"
+    settings = f"run.steps={timed.planned}", "schedule={name='linear', warmup=0, decay=0.9}"
     crowd = crowds.Crowd(members=2, settings=settings)
     job = crowds.job_of(crowd)
     cluster = crowds.cluster_of(crowd, 2)
@@ -160,3 +160,11 @@ def test_a_run_keeps_to_its_time_within_a_quarter_of_its_steps_and_its_corpus(
     rates = [max(rate for rate, _ in used[t]) for t in sorted(used)]
     assert all(later <= earlier for earlier, later in pairwise(rates))
     assert rates[-1] == pytest.approx(0.1 * rates[0])
+
+
+def test_a_run_keeps_to_its_time_while_a_friend_comes_and_its_host_is_away(tmp_path: Path) -> None:
+    seconds = 100 * crowds.BATCH_S["T4"]
+    faults = Arrive("friend-1", 50.0), Crash(crowds.HOST, at=300.0), Arrive(crowds.HOST, 600.0)
+    outcomes, ended_s, _ = timed_run(tmp_path, Timed(seconds=seconds, planned=60, most=1000), *faults)
+    assert outcomes[crowds.HOST].step == outcomes["friend-1"].step > 80
+    assert ended_s == pytest.approx(seconds, rel=0.1)
