@@ -48,11 +48,12 @@ def _announced_setbacks(played: Played, launch: Launch) -> Iterator[str]:
 def _announced_discards(played: Played, launch: Launch) -> Iterator[str]:
     """If a member reports a model that no longer descends from steps which it has reported, both sides have said so."""
     member = launch.member
-    meetings = [
+    states = [
         (event.at, event.fields["reports"][member]["held"])
         for event in played.events_of("roles")
         if member in event.fields["reports"] and launch.began <= event.at <= launch.ended
     ]
+    meetings = [(at, held.get("refused") or held) for at, held in states]
     for (_, before), (at, after) in pairwise(meetings):
         has_trained = "drawn" in before and before.get("done", 0) > before["drawn"]["since"]
         has_returned = any(event.at <= at for event in played.events_of("returned"))

@@ -17,7 +17,7 @@ from statistics import median_low
 
 from shoal.core.world import Peer
 from shoal.mixing.group_rule import SMALLEST_GROUP
-from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, heads_of
+from shoal.runtime.elastic.replicas.member_state import NEW, LineageRecord, MemberState, heads_of, record_fields
 from shoal.runtime.elastic.reports import MemberReport, Reports
 from shoal.runtime.loop.cross_check import highest_loss
 
@@ -38,7 +38,8 @@ def vetted(reports: Reports[MemberState]) -> Reports[MemberState]:
         has_strayed = peer in doubted and report.held.line not in sound_lines
         report = replace(report, faults=replace(report.faults, has_strayed=has_strayed))
         if has_strayed:
-            return replace(report, held=_as_joiner(report.held), progress=replace(report.progress, best=None))
+            held = replace(_as_joiner(report.held), refused=LineageRecord(**record_fields(report.held)))
+            return replace(report, held=held, progress=replace(report.progress, best=None))
         return replace(report, held=replace(report.held, is_doubted=peer in doubted))
 
     return {peer: vet(peer, report) for peer, report in reports.items()}

@@ -18,10 +18,11 @@ models is worse than either.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import cache, reduce
 from itertools import takewhile
 from operator import or_
+from typing import Any
 
 from shoal.core.world import Peer
 from shoal.data import Drawn, Leases
@@ -100,6 +101,7 @@ class MemberState(LineageRecord):
         is_host: its user waits for the result.
         has_own_data: no other member can train on its samples, so its work counts after any split.
         is_doubted: its own parameters are not averaged; see `shoal.runtime.elastic.replicas.doubts`.
+        refused: the lineage that it has reported, if it has strayed and counts as a joiner.
         digests: name → digest of its job, data and model.
     """
 
@@ -114,7 +116,13 @@ class MemberState(LineageRecord):
     is_host: bool = False
     has_own_data: bool = False
     is_doubted: bool = False
+    refused: LineageRecord | None = None
     digests: Mapping[str, str] = field(default_factory=dict)
+
+
+def record_fields(record: LineageRecord) -> dict[str, Any]:
+    """The values of the fields of `LineageRecord`, without those of a subclass."""
+    return {each.name: getattr(record, each.name) for each in fields(LineageRecord)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -189,7 +197,10 @@ def plan_recovery(
         local: whether the next epoch takes local steps. When local steps end, the members' models are averaged.
         everyone: the reports of all members, if some stand by or have given their states up.
     """
-    everyone = everyone or reports
+    everyone = {
+        peer: report if report.refused is None else replace(report, **record_fields(report.refused))
+        for peer, report in (everyone or reports).items()
+    }
     heads = _merging_heads(reports)
     leases = _skipped(everyone.values())
     if not heads:
