@@ -8,7 +8,7 @@ from itertools import combinations, pairwise
 
 import torch
 
-from runtime.elastic import disks, materials, revisions, slow_members
+from runtime.elastic import disks, lost_work, materials, revisions, slow_members
 from runtime.elastic.large_groups import QUIET_S
 from runtime.elastic.playing import Launch, Played
 from runtime.elastic.schedules import AWAY, DETECTION_S, FOR_GOOD, SLOW, TIMING, Event
@@ -31,6 +31,7 @@ EPOCHS_PER_MEMBER = 2
 def problems(played: Played) -> list[str]:
     checks = (
         *(_lasting_result, _admitted_differences, _no_repeated_work, _true_ending, _true_second_ending),
+        lost_work.problems,
         *(_bounded_weights, _lasting_suspicion),
         *(_cheap_cuts, _cheap_slow_paths, _true_notes, _no_lasting_slowdown),
         *(_settled_roles, _used_transfers, _held_shards, _one_revision),
