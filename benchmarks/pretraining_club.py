@@ -15,7 +15,7 @@ the last member has begun to train. The script fails below `LEAST_COMPUTING`, or
 
 Result: all sixteen RTX 4090s train after 34 minutes, and compute for 99.5 % of the time, at a period of 16.
 
-With `--decision`, the members have the `MIXED_SPEEDS` of the card in turn. One decision for thirty takes 0.5 s of CPU.
+With `--decision`, the members have the `MIXED_SPEEDS` of the card in turn. One decision for thirty takes 0.4 s of CPU.
 """
 
 from __future__ import annotations
