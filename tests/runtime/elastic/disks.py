@@ -24,7 +24,7 @@ def with_disks(schedule: Schedule) -> Schedule:
         return schedule
     members = [member for member in schedule.speeds if random.random() < 0.75]
     requests = dict.fromkeys((schedule.host, schedule.anchor), len(schedule.speeds) - 1)
-    blocks = {member: NEXT_BLOCKS + requests.get(member, 1) + random.randint(0, 4) for member in members}
+    blocks = {member: NEXT_BLOCKS + requests.get(member, 1) + random.randint(0, 12) for member in members}
     return replace(schedule, has_shards=True, disk_blocks=blocks)
 
 
@@ -43,7 +43,10 @@ class Disk(VirtualShardCache):
     def __init__(self, schedule: Schedule, index: Index, member: str) -> None:
         block_bytes = sum(map(index.shard_bytes, index.blocks[-1].shards))
         capacity_bytes = schedule.disk_blocks.get(member, float("inf")) * block_bytes
-        super().__init__(index, is_origin=member in (schedule.host, schedule.anchor), capacity_bytes=capacity_bytes)
+        is_origin = member in (schedule.host, schedule.anchor)
+        super().__init__(
+            index, is_origin=is_origin, capacity_bytes=capacity_bytes, reserve_bytes=NEXT_BLOCKS * block_bytes
+        )
         self.use = DiskUse(capacity_bytes, self.is_origin)
 
     def _write(self, shard: int) -> None:

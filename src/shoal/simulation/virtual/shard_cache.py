@@ -18,15 +18,18 @@ class VirtualShardCache:
     Args:
         is_origin: it makes a shard at once when it is asked for it. With an endless disk, it has made all of them.
         capacity_bytes: of its disk.
+        reserve_bytes: the part of that which only its next shards may take, as on a real disk.
     """
 
-    def __init__(self, index: Index, *, is_origin: bool = False, capacity_bytes: float = math.inf) -> None:
+    def __init__(
+        self, index: Index, *, is_origin: bool = False, capacity_bytes: float = math.inf, reserve_bytes: float = 0.0
+    ) -> None:
         self.index = index
         self.is_origin = is_origin
         self.capacity_bytes = capacity_bytes
         has_all = index.is_exact or (is_origin and math.isinf(capacity_bytes))
         self.held = {*(range(len(index.shards)) if has_all else index.essential)}
-        self.room = Room(self._free_bytes, self._delete, index.essential)
+        self.room = Room(lambda: self._free_bytes() - reserve_bytes, self._delete, index.essential)
         self._failures = dict[int, str]()
 
     def has(self, shard: int) -> bool:
@@ -55,7 +58,10 @@ class VirtualShardCache:
         self._write(shard)
 
     def _write(self, shard: int) -> None:
-        if shard not in self.held and not self.room.make(self.index.shard_bytes(shard)):
+        if shard in self.held:
+            return
+        self.room.make(self.index.shard_bytes(shard))
+        if self.index.shard_bytes(shard) > self._free_bytes():
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         self.held.add(shard)
 
