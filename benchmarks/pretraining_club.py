@@ -13,7 +13,7 @@ and the owners' outer step. Starting a process, tokenising, evaluations and chec
 the last member has begun to train. The script fails below `LEAST_COMPUTING`, or if that member begins after
 `LATEST_START_S`.
 
-Result: all sixteen RTX 4090s train after 34 minutes, and compute for 99.5 % of the time, at a period of 16.
+Result with `--members 4`: all RTX 4090s train after 15 minutes, and compute for 96.2 % of the time, at a period of 7.
 
 With `--decision`, the members have the `MIXED_SPEEDS` of the card in turn. One decision for thirty takes 0.4 s of CPU.
 """
