@@ -18,6 +18,7 @@ from shoal.runtime.elastic.closing import FINISHED_APART, RECONNECT_DEADLINES
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.meeting import has_begun
 from shoal.runtime.elastic.paths import LastingCuts
+from shoal.runtime.elastic.replicas.lost_steps import DISCARDED
 from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.history import History
 from shoal.runtime.loop.log_exchange import late_savers
@@ -164,9 +165,10 @@ class ResultKeeper:
         return None
 
     def _show_waits(self, history: History, report: Report) -> None:
-        """Show only waits and failed saves, unless the run trains on. The user has seen the other reports when it first
-        finished."""
-        if history.was_extended or report.kind in ("waiting", "unsaved") or report.fields.get("text") == FINISHED_APART:
+        """Show only waits, failed saves and lost work, unless the run trains on. The user has seen the other reports
+        when it first finished."""
+        is_about_loss = str(report.fields.get("text")).endswith((FINISHED_APART, DISCARDED))
+        if history.was_extended or report.kind in ("waiting", "unsaved") or is_about_loss:
             self._run_options.tell(report)
 
     def _announce(self) -> None:
