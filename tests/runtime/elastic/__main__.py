@@ -32,7 +32,10 @@ from runtime.elastic.schedules import STEP_S, Schedule
 COMMAND = "python -m tests.runtime.elastic"
 PROGRESS_EVERY = 50
 CPU = "seconds of CPU"
-SHOWN_EVENTS = ("roles", "synchronisation", "epoch", "standby", "broken-off", "link-stalled", "refused", "renewal")
+SHOWN_EVENTS = (
+    *("roles", "synchronisation", "epoch", "standby", "broken-off", "link-stalled", "refused", "renewal"),
+    *("returned", "resume"),
+)
 
 
 def seeds_of(word: str) -> range:
@@ -100,7 +103,8 @@ def timeline(played: Played) -> str:
     ]
     for launch in played.launches:
         for at, report in launch.reports:
-            fields = {"step": report.fields["step"]} if report.kind in ("step", "checkpoint") else report.fields
+            is_frequent = report.kind in ("step", "checkpoint")
+            fields = {key: value for key, value in report.fields.items() if key in ("step", "loss") or not is_frequent}
             lines.append((at, f"{launch.member} {report.kind} {fields}"))
         ending = "".join(traceback.format_exception(launch.error)) if launch.error else launch.outcome or "killed"
         lines.append((launch.ended, f"{launch.member} ends: {ending}"))

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from itertools import combinations, pairwise
 
 import torch
 
-from runtime.elastic import invariants, materials, slow_members
+from runtime.elastic import invariants, materials, slow_members, spikes
 from runtime.elastic.playing import Launch, Played
 from runtime.elastic.schedules import ADAPTIVE, BATCH, DETECTION_S, MOST_STRIDE, SLOW, TIMING, Schedule
 from shoal.core.state import checkpoint
-from shoal.errors import ShoalError, UserError
+from shoal.errors import Diverged, ShoalError, UserError
 from shoal.runtime.elastic.links import BURST_BYTES
 from shoal.runtime.worker import Report
 from shoal.runtime.worlds.membership.newcomer_wait import DIAL_S
@@ -36,7 +37,7 @@ LOSS_RESOLUTION = 1e-7
 
 
 def problems(played: Played) -> list[str]:
-    if played.ending is not None or played.schedule.layout == TIMING:
+    if played.ending is not None or played.schedule.layout == TIMING or has_given_up(played):
         return [*_exits(played)] or invariants.problems(played)
     if found := [*_exits(played), *_ending(played)]:
         return [*found, *_time(played)]
@@ -53,10 +54,29 @@ def _exits(played: Played) -> Iterator[str]:
         if launch.ended >= played.limit_s:
             last = [report.fields["text"] for _, report in launch.reports if "text" in report.fields][-1:]
             yield f"hang: {launch.member} still runs at {played.limit_s:.0f} s; it last said {last}"
+        elif has_given_up(played) and _follows_from_giving_up(played, launch):
+            continue
         elif launch.error is not None and not (_came_too_late(played, launch) or _gave_up_joining(played, launch)):
             yield f"error: {launch.member} at {launch.ended:.1f} s: {launch.error!r}"
         elif launch.has_finished and launch.outcome.step != schedule.steps:
             yield f"ending: {launch.member} has finished at step {launch.outcome.step}"
+
+
+def _given_up_at(played: Played) -> float:
+    """When a member has first given up after a spike that keeps recurring; infinite if none has."""
+    ends = [launch.ended for launch in played.launches if isinstance(launch.error, Diverged)]
+    return min(ends, default=math.inf) if spikes.gives_up(played.schedule) else math.inf
+
+
+def has_given_up(played: Played) -> bool:
+    return _given_up_at(played) < math.inf
+
+
+def _follows_from_giving_up(played: Played, launch: Launch) -> bool:
+    """Whether it has given up too, or has been told that the others have gone, because it was not there then."""
+    returns_at = played.schedule.returns_at(launch.member)
+    was_away = returns_at is None or returns_at > _given_up_at(played) - 2 * played.schedule.step_s
+    return isinstance(launch.error, Diverged) or (was_away and isinstance(launch.error, ShoalError))
 
 
 def _ending(played: Played) -> Iterator[str]:
@@ -108,12 +128,12 @@ def last_step_at(played: Played) -> float:
 
 
 def _last_steps(played: Played) -> dict[str, float]:
-    """Member → when it first completed the last step. An exile's are not the run's."""
+    """Member → when it first completed the last step. An exile's are not the run's, nor is a spoilt one."""
     counted = [event for event in played.events_of("broken-off") if event.fields["counts"]]
     events = [e for e in (*played.events_of("step"), *counted) if e.fields["step"] == played.schedule.steps - 1]
     if played.schedule.batch != BATCH:
         events += _last_strides(played)
-    events = [event for event in events if not played.schedule.of(event.peer, "exile")]
+    events = [e for e in events if not (played.schedule.of(e.peer, "exile") or e.fields.get("is_spoilt"))]
     return {event.peer: event.at for event in sorted(events, key=lambda event: -event.at)}
 
 
@@ -155,7 +175,7 @@ def is_exact(played: Played) -> bool:
     schedule = played.schedule
     if _has_partition(schedule) or schedule.slow_bits or (schedule.has_shards and schedule.layout != "pool"):
         return False
-    if schedule.revised is not None:
+    if schedule.revised is not None or schedule.spike is not None:
         return False
     if schedule.method == ADAPTIVE:
         return _summed_exact_gradients(played)
@@ -239,7 +259,8 @@ def _samples(played: Played) -> Iterator[str]:
     total = schedule.steps * schedule.batch
     again = max(played.finishers[member].outcome.again for member in together(played))
     may_read_more = schedule.has_shards and schedule.layout != "pool" and invariants.have_trained_apart(played)
-    if len(played.drawn) < total - again or (max(played.drawn) >= total and not may_read_more):
+    most = spikes.lengthening(schedule) * total
+    if len(played.drawn) < total - again or (max(played.drawn) >= most and not may_read_more):
         yield f"samples: {len(played.drawn)} were read, up to number {max(played.drawn)}, of {total} less {again}"
     if _marks_are_reliable(played):
         marked = int(played.exports[together(played)[0]][materials.MARKS].count_nonzero())
@@ -270,7 +291,7 @@ def _no_setback(played: Played) -> Iterator[str]:
     missed = _missed_sparse_rounds(played)
     if is_exact(played):  # its last loss is compared with a single process's, which may rise a little
         missed.add(schedule.steps)
-    losses = {fields["step"]: fields["loss"] for fields in launch.fields("eval") if fields["step"] not in missed}
+    losses = {step: loss for step, loss in launch.held_out_losses.items() if step not in missed}
     departures = [fields["step"] for fields in launch.fields("members") if fields["left"] and schedule.method in APART]
     for (before, low), (after, high) in pairwise(sorted(losses.items())):
         if high > low + LOSS_RESOLUTION and not any(before <= step <= after for step in departures):
@@ -298,7 +319,7 @@ def allowed_s(schedule: Schedule) -> tuple[float, str]:
         if schedule.stays(member) and (schedule.slow is None or member != schedule.slow.member):
             ready_at = schedule.ready_at(member) + (weights_s if schedule.arrival(member) else 0.0)
             ready_at += slow_members.allowance_s(schedule)
-            bounds.append((ready_at + SLOWDOWN * alone.seconds / speed, member))
+            bounds.append((ready_at + SLOWDOWN * spikes.lengthening(schedule) * alone.seconds / speed, member))
     return min(bounds)
 
 
@@ -351,8 +372,9 @@ def ingredients(played: Played) -> set[str]:
     end = last_step_at(played)
     events = [event for event in schedule.events if event.at < end]
     choices = [event.fields for event in played.events_of("synchronisation")]
-    is_finished = schedule.layout != TIMING and played.ending is None
+    is_finished = schedule.layout != TIMING and played.ending is None and not has_given_up(played)
     bound_member = allowed_s(schedule)[1] if is_finished else None
+    returned = [event.fields for event in played.events_of("returned")]
     found = {
         _size(len(schedule.speeds)): True,
         "faulty minority": bool(schedule.defects),
@@ -370,6 +392,13 @@ def ingredients(played: Played) -> set[str]:
             event.fields["step"] > played.events_of("revised")[0].fields["step"] + 2
             for event in played.events_of("revised")
         ),
+        "spike of the loss": bool(returned) and schedule.spike is not None and schedule.spike.is_finite,
+        "spike of NaN": bool(returned) and schedule.spike is not None and not schedule.spike.is_finite,
+        "spike that recurs": any(each["number"] > 1 for each in returned),
+        "spike that ends the run": has_given_up(played),
+        "return to a checkpoint": any(each["to"] for each in returned),
+        "return to step 0": any(not each["to"] for each in returned),
+        "return that was missed": spikes.was_missed(played),
         "ended by the host": played.ending is not None,
         "ended by a host that had left": played.ending is not None and played.ending.began == schedule.ended_at,
         "finished apart": any(map(invariants.says_it_is_apart, played.finishers.values())),

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
 
-from runtime.elastic import disks, large_groups, revisions, slow_members, wider
+from runtime.elastic import disks, large_groups, revisions, slow_members, spikes, wider
 from runtime.elastic.schedules import (
     ADAPTIVE,
     AWAY,
@@ -42,7 +42,8 @@ TIMING_SHARE = 0.1
 
 
 def draw(seed: int) -> Schedule:
-    return slow_members.with_slow_member(revisions.with_revision(disks.with_disks(_draw(seed))))
+    schedule = revisions.with_revision(disks.with_disks(_draw(seed)))
+    return spikes.with_spike(slow_members.with_slow_member(schedule))
 
 
 def _draw(seed: int) -> Schedule:

@@ -8,7 +8,7 @@ from itertools import combinations, pairwise
 
 import torch
 
-from runtime.elastic import disks, lost_work, materials, revisions, slow_members
+from runtime.elastic import disks, lost_work, materials, revisions, slow_members, spikes
 from runtime.elastic.large_groups import QUIET_S
 from runtime.elastic.playing import Launch, Played
 from runtime.elastic.schedules import AWAY, DETECTION_S, FOR_GOOD, SLOW, TIMING, Event
@@ -34,7 +34,7 @@ def problems(played: Played) -> list[str]:
         lost_work.problems,
         *(_bounded_weights, _lasting_suspicion),
         *(_cheap_cuts, _cheap_slow_paths, _true_notes, _no_lasting_slowdown),
-        *(_settled_roles, _used_transfers, _held_shards, _one_revision),
+        *(_settled_roles, _used_transfers, _held_shards, _one_revision, spikes.problems),
     )
     return [problem for check in checks for problem in check(played)]
 
@@ -90,10 +90,10 @@ def _was_shut_out(played: Played, member: str, peers: list[str], since: float, u
     return any(cut.at < until and since < cut.until for cut in cuts)
 
 
-def _steps_of(played: Played, launch: Launch) -> list[tuple[float, int]]:
-    """When it has done which step."""
+def _steps_of(played: Played, launch: Launch, generation: int | None = None) -> list[tuple[float, int]]:
+    """When it has done which step; with a `generation`, only after so many returns."""
     events = [e for e in played.events_of("step") if e.peer == launch.member and launch.began < e.at <= launch.ended]
-    return [(event.at, event.fields["step"]) for event in events]
+    return [(e.at, e.fields["step"]) for e in events if generation in (None, e.fields.get("generation", 0))]
 
 
 def have_trained_apart(played: Played) -> bool:
@@ -106,8 +106,13 @@ def have_trained_apart(played: Played) -> bool:
 
 def _no_repeated_work(played: Played) -> Iterator[str]:
     """Nobody takes a step that a member outside its epoch has done, once they have had the time to meet."""
+    for generation in sorted({event.fields.get("generation", 0) for event in played.events_of("step")}):
+        yield from _repeated_work(played, generation)
+
+
+def _repeated_work(played: Played, generation: int) -> Iterator[str]:
     schedule = played.schedule
-    steps = [(launch, _steps_of(played, launch)) for launch in played.launches]
+    steps = [(launch, _steps_of(played, launch, generation)) for launch in played.launches]
     for launch, own in steps:
         peers = {at: _peers_at(launch, at) for at, _ in own}
         for other, others in steps:
@@ -174,7 +179,7 @@ def _bounded_weights(played: Played) -> Iterator[str]:
     if not schedule.defects:
         return
     untrained = materials.untrained_loss(schedule)
-    losses = {fields["step"]: fields["loss"] for fields in played.last_launch(schedule.anchor).fields("eval")}
+    losses = played.last_launch(schedule.anchor).held_out_losses
     highest_final = untrained - LEAST_PROGRESS * (untrained - materials.alone(schedule).loss)
     for step, loss in losses.items():
         if 0 < step <= sound_until(played) and not loss <= (highest_final if step == schedule.steps else untrained):
@@ -323,9 +328,10 @@ def _stalled_measurements(played: Played) -> Iterator[Event]:
 
 
 def _settled_roles(played: Played) -> Iterator[str]:
-    """Few epochs follow the last event, and in a long run none begins shortly before the end."""
+    """Few epochs follow the last event or return, and in a long run none begins shortly before the end."""
     schedule = played.schedule
     steady_at = max((event.until for event in schedule.events if event.kind != "shoal end"), default=0.0)
+    steady_at = max([steady_at, *(event.at for event in played.events_of("returned"))])
     later = [event.at for event in played.events_of("roles") if steady_at < event.at < schedule.ended_at]
     is_restless = schedule.layout == TIMING and any(at > schedule.ended_at - QUIET_S for at in later)
     if is_restless or len(later) > EPOCHS_PER_MEMBER * len(schedule.speeds):
@@ -340,7 +346,10 @@ def _used_transfers(played: Played) -> Iterator[str]:
         for first, second in pairwise(times):
             has_trained = any(first < at < second for at, _ in _steps_of(played, launch))
             failures = [event for event in played.schedule.events if event.kind not in ("join", "relaunch")]
-            if not has_trained and not any(e.at < second and first < e.until + NOTICE_S for e in failures):
+            has_returned = any(first < event.at < second for event in played.events_of("returned"))
+            if not (has_trained or has_returned) and not any(
+                e.at < second and first < e.until + NOTICE_S for e in failures
+            ):
                 yield f"roles: {launch.member} receives the model at {first:.0f} s and at {second:.0f} s, in vain"
 
 

@@ -31,6 +31,7 @@ CLASSES = 3
 HELD_OUT = 12
 LATENCY_S = 0.03
 FAST_BYTES_PER_S = 1e5
+FLOAT16_MAX = 65504.0
 MARKS = "marks.weight"
 SAMPLE_FLOPS = 1e13
 """What a replica is charged for a sample, as with a published model. Members size their measurements by it."""
@@ -43,10 +44,12 @@ Weights = Mapping[str, Tensor]
 
 
 class Marked(nn.Module):
-    """A perceptron with a parameter for each sample, which stays zero unless that sample's gradient has reached it."""
+    """A perceptron with a parameter for each sample, which stays zero unless that sample's gradient has reached it.
+    If it `overflows`, its outputs have the range of float16."""
 
-    def __init__(self, samples: int, width: int, layers: int) -> None:
+    def __init__(self, samples: int, width: int, layers: int, overflows: bool = False) -> None:
         super().__init__()
+        self._overflows = overflows
         self.marks = nn.Embedding(samples, 1)
         nn.init.zeros_(self.marks.weight)
         self.stem = nn.Linear(FEATURES, width, bias=False)
@@ -55,7 +58,8 @@ class Marked(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         features = x[:, 1:] + self.marks(x[:, 0].long())
-        return self.head(self.hidden(self.stem(features).tanh()))
+        logits = self.head(self.hidden(self.stem(features).tanh()))
+        return logits / (logits.abs() < FLOAT16_MAX) if self._overflows else logits
 
 
 class Points:
@@ -118,6 +122,7 @@ def _task(schedule: Schedule) -> tuple[str, ...]:
     batch = schedule.batch
     micro = batch // 3 if schedule.has_weak_host else batch // 2 if schedule.layout == "pool" else batch
     passes = 2 if schedule.has_shards else 1  # lost work is made up for with positions of the next pass
+    passes += 0 if schedule.spike is None else schedule.spike.repeats  # a return passes over the samples so far
     overrides = [
         f"model.args={{samples={passes * schedule.steps * batch}, width={width}, layers={layers}}}",
         f"batch={{size={batch}, micro={micro}, adjustable={str(batch < BATCH).lower()}}}",
@@ -127,6 +132,8 @@ def _task(schedule: Schedule) -> tuple[str, ...]:
         f'run.peer_deadline="{DETECTION_S} s"',
         f'run.precision="{"float32" if schedule.slow_bits else "float64"}"',
     ]
+    if schedule.spike is not None:
+        overrides += ["run.max_bad_steps=4", f"model.args.overflows={str(not schedule.spike.is_finite).lower()}"]
     if schedule.adapter:
         overrides.append('model.adapt={name="lora", rank=2, targets=["stem", "0", "1", "2", "head"]}')
     return tuple(overrides)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -12,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from runtime.elastic import materials, revisions, slow_members, test_faulty_members
+from runtime.elastic import materials, revisions, slow_members, spikes, test_faulty_members
 from runtime.elastic.disks import Disk, DiskUse
 from runtime.elastic.schedules import MOST_STRIDE, TIMING, Event, Schedule
 from shoal.core.world import World
@@ -60,6 +61,17 @@ class Launch:
         return [at for at, report in self.reports if report.kind in kinds and report.fields["step"] == steps]
 
     @property
+    def held_out_losses(self) -> dict[int, float]:
+        """Step → the loss of its last evaluation, unless a return has undone that."""
+        losses: dict[int, float] = {}
+        for _, report in self.reports:
+            if report.kind == "eval":
+                losses[report.fields["step"]] = report.fields["loss"]
+            elif found := re.search(r"going back to \D+(\d+)", report.fields.get("text", "")):
+                losses = {step: loss for step, loss in losses.items() if step <= int(found[1])}
+        return losses
+
+    @property
     def notes(self) -> list[str]:
         return [fields["text"] for fields in self.fields("note")]
 
@@ -89,6 +101,10 @@ class Played:
     disks: dict[str, DiskUse] = field(default_factory=dict)
     used_settings: list[revisions.UsedSettings] = field(default_factory=list)
     second_ending: Launch | None = None
+
+    @cached_property
+    def checkpoints(self) -> spikes.Disks:
+        return spikes.Disks(self.root)
 
     @property
     def ending(self) -> Launch | None:
@@ -131,7 +147,8 @@ def play(schedule: Schedule, root: Path) -> Played:
         members.prepare(patch)
         results = simulation.run(members.program, peers=schedule.founders, return_exceptions=True)
     played.drawn = frozenset(materials.TRAINING_SET.drawn)
-    played.events = sorted((e for each in simulation.traces.values() for e in each.events), key=lambda e: e.at)
+    events = sorted((event for each in simulation.traces.values() for event in each.events), key=lambda e: e.at)
+    played.events = spikes.with_generations(schedule, events)
     for member, result in results.items():
         launch = played.last_launch(member)
         if isinstance(result, Exception) and "crashed as planned" not in str(result):
@@ -159,7 +176,7 @@ def _needed_s(schedule: Schedule) -> float:
     last_event = max((event.until for event in schedule.events), default=0.0)
     if schedule.layout == TIMING:
         return last_event
-    alone_s = materials.alone(schedule).seconds / schedule.speeds[schedule.anchor]
+    alone_s = spikes.lengthening(schedule) * materials.alone(schedule).seconds / schedule.speeds[schedule.anchor]
     transfers_s = len(schedule.speeds) * materials.transfer_s(schedule)
     last_event += slow_members.allowance_s(schedule)
     return last_event + _keep_s(schedule) + PATIENCE * (alone_s + schedule.host_step_s + transfers_s)
@@ -201,6 +218,7 @@ class _Members:
         if schedule.period:
             patch.setattr("shoal.mixing.prices.steps_per_exact_step", lambda options, **settings: 1.0)
             patch.setattr("shoal.runtime.elastic.replicas.rules.MOST_STRIDE", MOST_STRIDE)
+        spikes.inject(patch, schedule, self._played.checkpoints)
         if schedule.revised is not None:
             patch.setattr(Trainer, "step", revisions.recording(Trainer.step, self._played.used_settings))
         if schedule.has_shards and schedule.layout != "pool":

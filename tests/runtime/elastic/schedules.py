@@ -130,6 +130,18 @@ class SlowMember:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Spiked:
+    """The update of `step` spoils every member's model, until the run has returned `repeats` times."""
+
+    step: int
+    is_finite: bool
+    repeats: int = 1
+
+    def __str__(self) -> str:
+        return f"spike: {'a high loss' if self.is_finite else 'NaN'} after step {self.step}, {self.repeats} times"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Schedule:
     """One run.
 
@@ -168,6 +180,7 @@ class Schedule:
     defects: tuple[Defect, ...] = ()
     slow: SlowMember | None = None
     revised: Revised | None = None
+    spike: Spiked | None = None
     events: tuple[Event, ...] = ()
 
     @property
@@ -239,7 +252,7 @@ class Schedule:
             for member, speed in self.speeds.items()
         ]
         lines = [f"seed {self.seed}: {job}; {links}{jitter}{routers}", f"speeds: {'; '.join(members)}"]
-        lines += [] if self.slow is None else [str(self.slow)]
+        lines += [str(each) for each in (self.slow, self.spike) if each is not None]
         return "\n".join([*lines, *map(str, self.defects), *map(str, self.events)])
 
 

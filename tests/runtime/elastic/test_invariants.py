@@ -10,10 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from runtime.elastic import checks, invariants, large_groups, materials
+from runtime.elastic import checks, invariants, large_groups, materials, spikes
 from runtime.elastic.drawing import draw
 from runtime.elastic.playing import Played, play
-from runtime.elastic.schedules import Defect, Event, Revised, Schedule, SlowMember
+from runtime.elastic.schedules import Defect, Event, Revised, Schedule, SlowMember, Spiked
+from shoal.core.state import checkpoint, rotation, soundness
+from shoal.core.state.soundness import Returns, Soundness
 from shoal.mixing import _bounds
 from shoal.runtime.elastic.monitor import Monitor
 from shoal.runtime.worker import Report
@@ -27,6 +29,7 @@ FAULTY = replace(CALM, method="adaptive", period=2, steps=48, defects=(Defect("b
 FAULTY = replace(FAULTY, host="a", anchor="c", speeds=dict.fromkeys("abc", 1.0))
 ENDED = replace(FAULTY, defects=(), has_shards=True, events=(Event(30.0, "shoal end", ("a",)),))
 REVISED = replace(CALM, steps=12, revised=Revised(5.0, "time"))
+SPIKED = replace(CALM, steps=20, spike=Spiked(step=14, is_finite=True))
 SLOW_PATH = Event(0.0, "slow path", ("friend-1", "friend-5"))
 EXPULSION = Event(30.0, "expulsion", ("friend-2",))
 END = Event(130.0 + large_groups.QUIET_S, "shoal end", ("host",))
@@ -145,6 +148,14 @@ def send_the_model_twice(played: Played) -> None:
     played.events += [replace(arrival, at=END.at - 2e-6), replace(arrival, at=END.at - 1e-6)]
 
 
+def return_without_a_spike(played: Played) -> None:
+    played.schedule = replace(played.schedule, spike=None)
+
+
+def spoil_the_result(played: Played) -> None:
+    played.exports["a"][materials.MARKS][0] = math.nan
+
+
 MUTATIONS: list[tuple[Schedule, Mutation, list[str]]] = [
     (CALM, lose_a_sample, ["model:", "exactness:", "samples:", "result: neither"]),
     (CALM, read_a_further_sample, ["samples:"]),
@@ -158,6 +169,9 @@ MUTATIONS: list[tuple[Schedule, Mutation, list[str]]] = [
     (ENDED, overfill_a_disk, ["disk: b holds", "disk: a has no room"]),
     (REVISED, raise_one_members_rate, ["revision: the rate of"]),
     (REVISED, keep_an_older_end, ["revision:"]),
+    (SPIKED, return_without_a_spike, ["return: a goes back at"]),
+    (SPIKED, spoil_the_result, ["sound: a has finished"]),
+    (SPIKED, drop_the_notes, ["return: a goes back from"]),
     (FAULTY, blame_a_sound_member, ["suspicion: b is sound"]),
     (FAULTY, forget_a_suspicion, ["suspicion: b is set aside"]),
     (LARGE, halve_the_pace, ["pace:"]),
@@ -189,3 +203,15 @@ def test_a_check_notices_a_slow_member_that_is_kept(tmp_path: Path, monkeypatch:
 def test_a_check_notices_weights_without_bounds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_bounds, "MULTIPLE", math.inf)
     assert any(problem.startswith("bounds:") for problem in invariants.problems(play(FAULTY, tmp_path)))
+
+
+def test_a_check_notices_a_rotation_that_keeps_only_spoilt_checkpoints(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rotation, "staying", lambda folder, keep, older: {*checkpoint.committed(folder)[-1:]})
+    monkeypatch.setattr(Soundness, "is_sound", lambda history, step: True)
+    monkeypatch.setattr(Returns, "last_valid_step", lambda returns, other: math.inf)
+    monkeypatch.setattr(soundness, "MOST_TRIES", 0)
+    problems = "\n".join(spikes.problems(play(SPIKED, tmp_path)))
+    assert "no sound checkpoint is left" in problems
+    assert "a gives up, and its newest checkpoint" in problems
