@@ -48,7 +48,8 @@ class Returning:
         if history is None:
             history = prevailing(verdicts)
             # The steps of a pool's member say nothing about the checkpoints that it keeps for others.
-            steps = {peer: math.inf if self._is_sharded else verdict.done for peer, verdict in verdicts.items()}
+            keepers = [peer for peer, report in reports.items() if self._is_sharded and report.progress.admitted]
+            steps = {peer: math.inf if peer in keepers else verdict.done for peer, verdict in verdicts.items()}
             returns = history.returns
             going = [peer for peer in going if steps[peer] > returns.last_valid_step(verdicts[peer].history.returns)]
         if world.me in going:
