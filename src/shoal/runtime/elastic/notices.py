@@ -10,6 +10,7 @@ from shoal.core.decisions import pack_object, unpack_object
 from shoal.core.world import Message, Peer, Tag, Task, World
 from shoal.errors import BadMessage, Late
 from shoal.runtime.loop.reporting import Kind, Report
+from shoal.utils.step_timer import StepTimer
 
 NOTICE = "notice"
 LOCAL_FIELDS = ("alone_s", "local_sent_bytes", "local_received_bytes")
@@ -49,8 +50,8 @@ class Notices:
         self._followers = followers if self._world.me == leader else ()
         self._count = 0
         self._sends: list[Task[None]] = []
-        self._timed_from: tuple[int, float] | None = None
-        """The step and the time of the epoch's first progress report."""
+        self._timer = StepTimer()
+        """A follower cannot time the steps itself, because notices queue behind a transfer and arrive together."""
 
     def tell(self, **notice: Any) -> None:
         """Send a notice to the followers in the background. Only the leader sends anything."""
@@ -65,16 +66,9 @@ class Notices:
         """Send `report` to the followers, without its fields about the leader itself. `steps` is the run's length."""
         fields = {key: value for key, value in report.fields.items() if key not in LOCAL_FIELDS}
         if report.kind == "step":
-            fields["left_s"] = self._left_s(fields["step"], steps)
+            self._timer.add(fields["step"], self._world.now())
+            fields["left_s"] = self._timer.left_s(fields["step"], steps)
         self.tell(kind=report.kind, fields=fields)
-
-    def _left_s(self, done: int, steps: int) -> float | None:
-        """The remaining time of the run, if it is known. A follower cannot time the steps itself, because notices queue
-        behind a transfer and arrive together."""
-        now = self._world.now()
-        self._timed_from = self._timed_from or (done, now)
-        first, began = self._timed_from
-        return (now - began) / (done - first) * (steps - done) if done > first else None
 
     async def end(self, clock: int, step: int, *, over: bool) -> None:
         """Tell the followers that the epoch has ended at `clock`, and wait until all notices are sent."""
