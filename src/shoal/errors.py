@@ -121,7 +121,7 @@ class Race(ShoalError):
 
 
 class Diverged(ShoalError):
-    """Gradients or parameters were NaN or infinite, or the loss was far above its start, for many steps."""
+    """Gradients or parameters were NaN or infinite, or the loss kept spiking, and no return has helped."""
 
     code = "diverged"
     exit_status = 4

@@ -7,9 +7,11 @@ runs/NAME/1/
   revision.json  order.json             elastic runs: the settings that may change (`shoal.runtime.loop.settings`)
   inputs/                               its data, tokenizer and classes (`shoal.core.inputs`)
   metrics.jsonl                         progress, as the leader saw it: one object per logged step
+  reports.jsonl                         what the terminal was told, over all resumes
   events/PEER.jsonl                     the event log of each peer (steps, arrival order, peers lost): enough to replay
   spans/PEER.jsonl                      spans of each peer, merged into timeline.json at the end
   checkpoints/step-00000100/            one safetensors file per peer and a manifest, committed atomically
+  returns.json  set-aside/              returns to checkpoints (`shoal.runtime.loop.returns`)
   timeline.json  summary.json
   evaluations/NAME/                     the results of ``shoal evaluate``
   privacy/PEER.json                     differential privacy: the budget that each peer has spent
