@@ -148,14 +148,14 @@ def test_nothing_follows_the_report_but_the_end(graph: dict[Lifecycle, dict[Even
     assert all({*graph[state].values()} == {state} for state in finished)
 
 
-def test_final_model_gives_way_only_to_another(graph: dict[Lifecycle, dict[Event, Lifecycle]]) -> None:
+def test_final_model_gives_way_only_to_another_or_to_further_steps(graph: dict[Lifecycle, dict[Event, Lifecycle]]) -> None:
     causes = {
         event
         for state, successors in graph.items()
         for event, successor in successors.items()
         if state.model is Model.FINAL and successor.model is not Model.FINAL
     }
-    assert causes == {Signal.MODEL_SUPERSEDED}
+    assert causes == {Signal.MODEL_SUPERSEDED, Signal.RUN_EXTENDED}
     assert {state.model for state in graph if state.phase is Phase.HANDING_OVER} == {Model.FINAL}
 
 

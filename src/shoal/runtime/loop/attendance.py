@@ -86,6 +86,9 @@ class Attendance:
             for peer, amount in flops.items():
                 self.work[peer] = self.work.get(peer, 0.0) + amount
 
+    def add_furthest(self, furthest: Furthest) -> None:
+        self.furthest |= furthest
+
     def go_back(self, step: int, generation: int) -> None:
         """The run has returned to the checkpoint of `step`, in its return number `generation`."""
         self.furthest |= Furthest(generation=generation, step=step)

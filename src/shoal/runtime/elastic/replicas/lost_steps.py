@@ -53,7 +53,7 @@ class LostSteps:
         self._announced = set[Discarded]()
         if self._file is not None and member.run_options.resume:
             with suppress(OSError, ValueError):
-                self._history.attendance.furthest |= _RECORDS.validate_json(self._file.read_bytes())
+                self._history.attendance.add_furthest(_RECORDS.validate_json(self._file.read_bytes()))
 
     @property
     def _furthest(self) -> Furthest:
@@ -70,7 +70,7 @@ class LostSteps:
         self._record(Furthest(generation=self._furthest.generation, step=step, holders=holders))
 
     def _record(self, furthest: Furthest) -> None:
-        self._history.attendance.furthest |= furthest
+        self._history.attendance.add_furthest(furthest)
         if self._file is not None:
             with suppress(OSError):  # on a full disk, only a later start lacks it
                 write_whole(self._file, _RECORDS.dump_json(self._furthest))
