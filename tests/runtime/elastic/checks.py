@@ -32,6 +32,8 @@ EVALUATION_STEPS = 0.5 * materials.HELD_OUT / BATCH
 CONNECTING_S = 1.0
 TOLERANCE = 1e-9
 """In float64, which no lost or repeated sample passes."""
+LAST_RISE = 0.01
+"""The share by which a single process's last loss may rise too, depending on its samples and rates."""
 LOSS_RESOLUTION = 1e-7
 """A cross-entropy in float32 cannot resolve less, and a long schedule takes it to a millionth."""
 
@@ -172,10 +174,12 @@ def _summed_exact_gradients(played: Played) -> bool:
 
 def is_exact(played: Played) -> bool:
     """Whether the run must equal that of a single process."""
+    return _has_exact_steps(played) and played.schedule.revised is None and played.schedule.spike is None
+
+
+def _has_exact_steps(played: Played) -> bool:
     schedule = played.schedule
     if _has_partition(schedule) or schedule.slow_bits or (schedule.has_shards and schedule.layout != "pool"):
-        return False
-    if schedule.revised is not None or schedule.spike is not None:
         return False
     if schedule.method == ADAPTIVE:
         return _summed_exact_gradients(played)
@@ -294,7 +298,8 @@ def _no_setback(played: Played) -> Iterator[str]:
     losses = {step: loss for step, loss in launch.held_out_losses.items() if step not in missed}
     departures = [fields["step"] for fields in launch.fields("members") if fields["left"] and schedule.method in APART]
     for (before, low), (after, high) in pairwise(sorted(losses.items())):
-        if high > low + LOSS_RESOLUTION and not any(before <= step <= after for step in departures):
+        noise = LAST_RISE * low if after == schedule.steps and _has_exact_steps(played) else 0.0
+        if high > low + noise + LOSS_RESOLUTION and not any(before <= step <= after for step in departures):
             yield f"setback: the held-out loss rises from {low:.4f} at step {before} to {high:.4f} at step {after}"
 
 

@@ -179,10 +179,13 @@ def _bounded_weights(played: Played) -> Iterator[str]:
     if not schedule.defects:
         return
     untrained = materials.untrained_loss(schedule)
-    losses = played.last_launch(schedule.anchor).held_out_losses
+    anchor = played.last_launch(schedule.anchor)
+    until = sound_until(played)
+    if schedule.spike is not None and not anchor.has_finished:  # it may have stopped in the spike
+        until = min(until, schedule.spike.step)
     highest_final = untrained - LEAST_PROGRESS * (untrained - materials.alone(schedule).loss)
-    for step, loss in losses.items():
-        if 0 < step <= sound_until(played) and not loss <= (highest_final if step == schedule.steps else untrained):
+    for step, loss in anchor.held_out_losses.items():
+        if 0 < step <= until and not loss <= (highest_final if step == schedule.steps else untrained):
             yield f"bounds: the held-out loss is {loss:.4f} at step {step}, and {untrained:.4f} untrained"
 
 
