@@ -21,6 +21,7 @@ from shoal.errors import Diverged
 from shoal.job import Job
 from shoal.runtime.loop import returns
 from shoal.runtime.loop.folder import RunFolder
+from shoal.runtime.step.meter import Tally
 from shoal.utils.text import plural
 
 EXACT_MIXINGS = ("all-reduce", "direct-all-reduce")
@@ -30,13 +31,19 @@ NOT_FINITE = "the gradients are no longer finite"
 
 
 class Losses(NamedTuple):
-    """A worker's sums since its last progress report, those of its first step, and its `failed_steps`."""
+    """A worker's sums since its last progress report, those of its first step, and two counts of its watch."""
 
     loss: float
     weight: float
     first_loss: float
     first_weight: float
     failed_steps: float
+    scored_steps: float
+
+    @property
+    def is_failing(self) -> bool:
+        """One failure suffices if the worker does not know the loss of the step before."""
+        return self.failed_steps >= min(FAILING_STEPS, max(1, self.scored_steps))
 
 
 class SoundnessWatch:
@@ -64,6 +71,8 @@ class SoundnessWatch:
         self._failing_since: int | None = None
         self.failed_steps = 0
         """The latest steps in a row whose loss or gradient was not finite at this worker."""
+        self.scored_steps = 0
+        """The latest steps in a row of the present epoch in which it had a loss."""
         self._has_computed = False
         """Whether it has had samples in the present epoch."""
 
@@ -90,6 +99,7 @@ class SoundnessWatch:
 
     def begin_epoch(self, step: int) -> None:
         self.history = self.history.at(step)
+        self.scored_steps = 0
         self._has_computed = False
 
     # ------------------------------------------------------------------------------------------------- while training
@@ -100,9 +110,10 @@ class SoundnessWatch:
             self.failure = self.failure or error
         return self.failure is not None
 
-    def observe_step(self, t: int, loss: float, gate: Gate, *, has_samples: bool) -> None:
-        """Count step `t`. An algorithm may leave a gradient out before the `gate` sees it, so the `loss` counts too."""
-        has_failed = gate.failed_steps > 0 or not (math.isfinite(loss) or gate.expects_overflow)
+    def observe_step(self, t: int, tally: Tally, gate: Gate, *, has_samples: bool) -> None:
+        """Count step `t`. An algorithm may leave a gradient out before the `gate` sees it, so the loss counts too."""
+        has_failed = gate.failed_steps > 0 or not (math.isfinite(tally.loss) or gate.expects_overflow)
+        self.scored_steps = self.scored_steps + 1 if tally.weight else 0
         self.failed_steps = self.failed_steps + 1 if has_failed else 0
         self._has_computed = self._has_computed or has_samples
         is_skipped = gate.decided is not None and not gate.decided[1]
@@ -113,7 +124,7 @@ class SoundnessWatch:
 
     def observe_losses(self, done: int, rows: Sequence[Losses], job: Job, *, is_judged: bool, is_elastic: bool) -> None:
         """Count all workers' losses up to step `done`. In an elastic run their median counts, so that neither a faulty
-        member nor one member's data decides.
+        member nor one member's data decides. It leaves out members whose losses are from before their present role.
 
         Args:
             is_judged: False if the task's loss says nothing about the model.
@@ -124,6 +135,7 @@ class SoundnessWatch:
         total = Losses(*map(sum, zip(*active, strict=True)))
         loss = total.loss / total.weight
         if is_elastic:
+            active = [row for row in active if row.scored_steps] or active
             loss = median_low(_ordered(row.loss / row.weight) for row in active)
         failed_steps = median_low(row.failed_steps for row in active)
         limit = Limit(
@@ -132,7 +144,7 @@ class SoundnessWatch:
         is_last = done >= job.run.steps
         before = self.history.with_start(total.first_loss, total.first_weight)
         self.history = before.after(done, loss, limit, is_last=is_last)
-        if failed_steps >= FAILING_STEPS:
+        if median_low(row.is_failing for row in active):
             self.history = replace(self.history, sound=before.sound)
             if is_last or failed_steps >= job.run.max_bad_steps:
                 self.failure = self.failure or Diverged(f"at step {done}: {NOT_FINITE}")

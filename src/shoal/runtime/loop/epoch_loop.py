@@ -324,7 +324,7 @@ class Training:
         self.parts.gate.defers = self.history.watch.defers
         tally = await self._dropping.step(t, self.parts.trainer.step(t))
         self.world.event("step", step=t, loss=float.hex(tally.loss), weight=tally.weight)
-        self.history.watch.observe_step(t, tally.loss, self.parts.gate, has_samples=self.world.me not in self.plan.idle)
+        self.history.watch.observe_step(t, tally, self.parts.gate, has_samples=self.world.me not in self.plan.idle)
         self.history.interval.add(tally)
 
     async def _after_step(self, done: int) -> None:

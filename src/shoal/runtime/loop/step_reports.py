@@ -75,7 +75,8 @@ class StepReporter:
             values.append(tally.weight / tally.seconds if tally.seconds > 0 else 0.0)
             values += contribution(tally)
         first = self._history.interval.first_step
-        watched = [first.loss, first.weight, float(self._history.watch.failed_steps)]
+        watch = self._history.watch
+        watched = [first.loss, first.weight, float(watch.failed_steps), float(watch.scored_steps)]
         counter = pipeline.trained
         predictions = counter.take()
 
