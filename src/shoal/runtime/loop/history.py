@@ -122,6 +122,8 @@ class History:
         """The job under the present `revision`."""
         self.was_extended = False
         """Whether the run has got further steps after this worker had finished it."""
+        self.peers: tuple[Peer, ...] = ()
+        """The members of the last epoch that was announced to the user."""
         self._begin()
 
     def _begin(self) -> None:
@@ -211,6 +213,9 @@ class History:
         """This worker has resumed its finished run, with the history `resumed`, and has finished it again."""
         self.attendance = resumed.attendance
         self.has_server = resumed.has_server
+
+    def record_peers(self, peers: tuple[Peer, ...]) -> None:
+        self.peers = peers
 
     def record_code_owners(self, peers: Iterable[Peer]) -> None:
         self.code_owners = tuple(peers)

@@ -391,18 +391,22 @@ class Run:
     def _announce(self, training: Training, epoch: Epoch) -> None:
         world = self._world
         done = self._history.done
-        previous = self._members
+        is_first = self._members is None
         self._members = world.members
-        if previous is None:
+        previous = self._history.peers
+        self._history.record_peers(world.peers)
+        if is_first:
             self._history.record_start()
             world.event("start", step=done)
-            if not self._history.watch.has_returned:
-                training.tell(Report(kind="start", fields=start_fields(self._job, epoch, done)))
+        if not previous:
+            training.tell(Report(kind="start", fields=start_fields(self._job, epoch, done)))
+            return
+        if is_first and previous == world.peers:  # after a return
             return
         fields: MembersFields = {"step": done, "peers": list(world.peers), **epoch.fields}
         if world.open:  # only an elastic run tells its user
-            fields["came"] = sorted({*world.peers} - {*previous.peers})
-            fields["left"] = sorted({*previous.peers} - {*world.peers})
+            fields["came"] = sorted({*world.peers} - {*previous})
+            fields["left"] = sorted({*previous} - {*world.peers})
             training.tell(Report(kind="members", fields=fields))
         world.event("members", **fields)
 
