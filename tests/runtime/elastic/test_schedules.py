@@ -58,6 +58,9 @@ COVERED = {
     96248: {"ended by the host", "slow links"},  # the decision to end reaches the members at different times
     99525: {"weak host", "sleep"},  # a joiner takes its first step while a member that has woken is on standby
     130197: {"revision that was missed", "sleep"},
+    130159: {"spike of NaN", "spike that recurs"},  # a pool's last stage moves just before the last step
+    130350: {"spike of the loss", "return that was missed"},  # it moves just after the spike
+    130397: {"spike of NaN", "strides"},  # members come while the others go back, and one goes back before it starts
     130046: {"full disk of an origin"},
     130000: {"slow update"},
     130184: {"unreported slowness"},  # the slow member is a spare, which falls behind
