@@ -21,7 +21,8 @@ from torch import Tensor
 from runtime.elastic import materials
 from runtime.elastic.schedules import BATCH, MOST_STRIDE, TIMING, Schedule, Spiked
 from runtime.worker.spikes import Spike
-from shoal.core.state import checkpoint, rotation, soundness
+from shoal.core.state import checkpoint, soundness
+from shoal.core.state.checkpoint import Found, ShardInfo
 from shoal.errors import Diverged
 from shoal.runtime.elastic.stages.replica_store import CheckpointStore
 from shoal.runtime.step.trainer import Trainer
@@ -84,31 +85,37 @@ class Disks:
     """Watches the checkpoints in all members' run folders under `root`.
 
     Args:
-        history: whenever they may have changed, the steps of the sound ones.
+        history: around each deletion, the steps of the sound ones.
     """
 
     root: Path
     history: list[set[int]] = field(default_factory=list)
     _is_sound: dict[str, bool] = field(default_factory=dict)
+    _manifests: dict[tuple[Path, int], Found] = field(default_factory=dict)
 
     def look(self) -> None:
         self.history.append({step for step, is_sound in self.checkpoints("*") if is_sound})
 
     def checkpoints(self, member: str) -> list[tuple[int, bool]]:
         """The step and the soundness of each checkpoint whose shards are all on the disks of this `member` pattern."""
-        places = [*self.root.glob(f"{member}/checkpoints"), *self.root.glob(f"{member}/replicas/*/*/")]
-        stored = [found for place in places for found in rotation.readable(place).values()]
-        shards = {}
-        for found in stored:
-            for info in map(found.shards.get, checkpoint.local_shards(found)):
-                shards[info.sha256] = self._judge(found.path / info.file, info.sha256)
-        whole = [found for found in stored if all(info.sha256 in shards for info in found.shards.values())]
-        return [(found.step, all(shards[info.sha256] for info in found.shards.values())) for found in whole]
+        patterns = f"{member}/checkpoints/step-*", f"{member}/replicas/*/*/step-*"
+        stored = [self._read(file) for each in patterns for file in self.root.glob(f"{each}/{checkpoint.MANIFEST}")]
+        local = {info.sha256: found.path / info.file for found in stored for info in _local_shards(found)}
+        for digest in local.keys() - self._is_sound.keys():
+            tensors = load_file(local[digest])
+            self._is_sound[digest] = is_sound({key: tensors[key] for key in tensors if key.startswith("model/")})
+        digests = [(found.step, {info.sha256 for info in found.shards.values()}) for found in stored]
+        return [(step, all(map(self._is_sound.get, shards))) for step, shards in digests if shards <= local.keys()]
 
-    def _judge(self, file: Path, digest: str) -> bool:
-        if digest not in self._is_sound:
-            self._is_sound[digest] = is_sound({k: v for k, v in load_file(file).items() if k.startswith("model/")})
-        return self._is_sound[digest]
+    def _read(self, manifest: Path) -> Found:
+        key = manifest, manifest.stat().st_mtime_ns
+        if key not in self._manifests:
+            self._manifests[key] = checkpoint.find(manifest.parents[1], int(manifest.parent.name.removeprefix("step-")))
+        return self._manifests[key]
+
+
+def _local_shards(found: Found) -> list[ShardInfo]:
+    return [found.shards[peer] for peer in checkpoint.local_shards(found)]
 
 
 def inject(patch: pytest.MonkeyPatch, schedule: Schedule, disks: Disks) -> None:
@@ -121,8 +128,8 @@ def inject(patch: pytest.MonkeyPatch, schedule: Schedule, disks: Disks) -> None:
     times = (ASCENT if spike.is_finite else OVERFLOWING_ASCENT) / materials.job_of(schedule).optimizer.lr
     Spike(range(spike.step, spike.step + MOST_STRIDE), times, spike.repeats).inject(patch)
     patch.setattr(Trainer, "step", _logging_generation(Trainer.step))
-    for owner, name in (checkpoint, "commit"), (checkpoint, "withdraw"), (CheckpointStore, "confirm"):
-        patch.setattr(owner, name, _followed(getattr(owner, name), disks.look))
+    for owner, name in (checkpoint, "withdraw"), (CheckpointStore, "confirm"):
+        patch.setattr(owner, name, _watched(getattr(owner, name), disks))
 
 
 def _logging_generation(step: Callable[[Trainer, int], Any]) -> Callable[[Trainer, int], Any]:
@@ -133,13 +140,14 @@ def _logging_generation(step: Callable[[Trainer, int], Any]) -> Callable[[Traine
     return logged
 
 
-def _followed(function: Callable[..., Any], action: Callable[[], None]) -> Callable[..., Any]:
-    def followed(*arguments: Any, **options: Any) -> Any:
-        result = function(*arguments, **options)
-        action()
-        return result
+def _watched(delete: Callable[..., None], disks: Disks) -> Callable[..., None]:
+    def watched(*arguments: Any) -> None:
+        if not any(disks.history):
+            disks.look()
+        delete(*arguments)
+        disks.look()
 
-    return followed
+    return watched
 
 
 def with_generations(schedule: Schedule, events: Sequence[Event]) -> list[Event]:

@@ -149,7 +149,7 @@ def send_the_model_twice(played: Played) -> None:
 
 
 def return_without_a_spike(played: Played) -> None:
-    played.schedule = replace(played.schedule, spike=None)
+    played.events.append(replace(played.events_of("returned")[0], peer="a", fields={"number": 2, "reason": ""}))
 
 
 def spoil_the_result(played: Played) -> None:
