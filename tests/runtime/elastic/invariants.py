@@ -344,13 +344,14 @@ def _settled_roles(played: Played) -> Iterator[str]:
 def _used_transfers(played: Played) -> Iterator[str]:
     """Nobody receives the model twice without having trained, unless something has happened in between."""
     arrivals = [event for event in played.events_of("renewal") if event.fields["reason"] == "the model has arrived"]
+    changes = [*set_aside(played).values(), *(event.at for event in played.events_of("returned"))]
     for launch in played.launches:
         times = [each.at for each in arrivals if each.peer == launch.member and launch.began < each.at <= launch.ended]
         for first, second in pairwise(times):
             has_trained = any(first < at < second for at, _ in _steps_of(played, launch))
             failures = [event for event in played.schedule.events if event.kind not in ("join", "relaunch")]
-            has_returned = any(first < event.at < second for event in played.events_of("returned"))
-            if not (has_trained or has_returned) and not any(
+            has_changed = any(first < at < second for at in changes)
+            if not (has_trained or has_changed) and not any(
                 e.at < second and first < e.until + NOTICE_S for e in failures
             ):
                 yield f"roles: {launch.member} receives the model at {first:.0f} s and at {second:.0f} s, in vain"
