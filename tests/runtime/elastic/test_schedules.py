@@ -58,8 +58,7 @@ COVERED = {
     96248: {"ended by the host", "slow links"},  # the decision to end reaches the members at different times
     99525: {"weak host", "sleep"},  # a joiner takes its first step while a member that has woken is on standby
     130197: {"revision that was missed", "sleep"},
-    130159: {"spike of NaN", "spike that recurs"},  # a pool's last stage moves just before the last step
-    130350: {"spike of the loss", "return that was missed"},  # it moves just after the spike
+    130350: {"spike of the loss", "return that was missed"},  # a pool's last stage moves just after the spike
     130397: {"spike of NaN", "strides"},  # members come while the others go back, and one goes back before it starts
     130046: {"full disk of an origin"},
     130000: {"slow update"},
@@ -71,7 +70,8 @@ IN_BOTH_LAYOUTS = {
     *("crash", "power-cut", "ctrl-c", "relaunch", "partition", "sleep", "host asleep at the end", "latecomer"),
     *("6 members", "weak host", "staggered arrivals", "hand-over", "equal to one process"),
 }
-FURTHER = [pytest.param(seed, marks=pytest.mark.slow) for seed in (*range(300), 30079, 30087) if seed not in COVERED]
+SLOW_SEEDS = (*range(300), 30079, 30087, 130075, 130103, 130159)
+FURTHER = [pytest.param(seed, marks=pytest.mark.slow) for seed in SLOW_SEEDS if seed not in COVERED]
 """Among them is a pool with 200 epochs, which takes half a minute."""
 
 

@@ -142,6 +142,8 @@ class Monitor:
 
     def meet(self) -> None:
         """Called when an epoch has ended. It watches for stalled links while the members meet to begin the next."""
+        if self._tests.was_slow and self._world.now() - self._stalls.progress_at > LONGEST_STALL_S:
+            self.links.is_outdated = True  # the last rounds have waited for a link, which no further step can show
         self.stop()
         if self._outline is None and not self._world.founder and len(self._world.peers) > 3:
             self._world.tolerate(HICCUP_S)  # a newcomer leaves it to the others to be less patient
