@@ -19,7 +19,8 @@ from runtime.elastic.weeks.machines import Machine, TimedSaver
 from runtime.elastic.weeks.skipping import Group, Skip
 from runtime.elastic.weeks.visits import Parting, Visit
 from shoal.cluster import Cluster
-from shoal.core.plan import Plan
+from shoal.core.plan import Plan, Segment
+from shoal.core.streaming import Passes
 from shoal.core.world import Peer, Work, World
 from shoal.errors import ShoalError
 from shoal.job import Job
@@ -398,6 +399,14 @@ def _observed(director: _Director, club: Club) -> Generator[None]:
         shard_meta = partial(layout._shard_meta, parts)
         return TimedSaver(director.machines[world.me], shard_meta, partial(director.write, world), on_saved)
 
+    known_moves: dict[object, object] = {}
+
+    def moves(original: Any, passes: Passes, segment: Segment, kinds: str, samples: float, *more: object) -> object:
+        key = id(segment.pages), kinds, samples
+        if key not in known_moves:
+            known_moves[key] = original(passes, segment, kinds, samples, *more)
+        return known_moves[key]
+
     def now(world: Any) -> float:
         return world._loop.time() + director.machines[world.me].skipped_s
 
@@ -413,6 +422,7 @@ def _observed(director: _Director, club: Club) -> Generator[None]:
         around(VirtualWorld, "run", run),
         around(meeting, "decide", decide),
         around(ReplicaLayout, "_saver", saver),
+        around(Passes, "moves", moves),
         (VirtualWorld, "now", now),
         (OneHop, "FRAME_BYTES", 1 << 40),
         (TwoHops, "FRAME_BYTES", 1 << 40),
