@@ -113,6 +113,18 @@ def test_an_organiser_who_has_been_away_changes_the_rate_but_not_the_end_that_th
     assert (agreed.steps, agreed.bend, agreed.lr, agreed.number) == (1500, club.bend, 1e-5, 10)
 
 
+@pytest.mark.parametrize(("start", "seconds"), [(5000.0, 4000.0), (1000.0, 3000.0)], ids=["later", "meanwhile"])
+def test_the_time_of_discarded_steps_counts_unless_the_run_has_trained_meanwhile(start: float, seconds: float) -> None:
+    job = crowds.job_of(crowds.Crowd(members=2, settings=("run.steps=1000",)))
+    first = replace(Revision.of(job), timed=Timed(seconds=1e5, planned=1000, most=1000))
+    further = first.trained_to(30, 3000.0).with_sessions([(0.0, 3000.0)])
+    discarded = first.trained_to(10, 1000.0).with_sessions([(start, start + 1000.0)])
+    progress = {"host": MemberProgress(revision=discarded), "friend": MemberProgress(revision=further)}
+    agreed = agreed_revision(progress, job)
+    assert (agreed.pace.step, agreed.pace.seconds) == (30, seconds)
+    assert agreed_revision(progress | {"friend": MemberProgress(revision=agreed)}, job).pace == agreed.pace
+
+
 def timed_run(root: Path, timed: Timed, *faults: Arrive | Crash) -> tuple[dict[Peer, Outcome], float, list[str]]:
     """In timing mode, the host begins alone. Returns the outcomes, the time of the end, and the host's notes."""
     settings = f"run.steps={timed.planned}", "schedule={name='linear', warmup=0, decay=0.9}"

@@ -62,6 +62,7 @@ def agreed_revision(progress: Mapping[Peer, MemberProgress], job: Job) -> Revisi
     pace = max([each.pace for each in revisions.values()], key=lambda each: (each.returns, each.step, each.seconds))
     done = max(progress[peer].seen_to for peer, each in revisions.items() if each.pace.returns == pace.returns)
     agreed = replace(end, lr=optimizer.lr, clip=optimizer.clip, optimizer_order=optimizer.optimizer_order, pace=pace)
+    agreed = agreed.with_sessions(session for each in revisions.values() for session in each.pace.sessions)
     agreed = agreed.ending_at(max(agreed.steps_in_time(), done), job)
     number = max(each.number for each in revisions.values())
     is_known = any(each == agreed and each.number == number for each in revisions.values())
@@ -182,7 +183,9 @@ class Reviser:
             seconds = now - self._counted_at
             if self._interval_s is not None:
                 seconds = min(seconds, LONGEST_PAUSE_S + SLOWEST * self._interval_s)
-            history.record_revision(history.revision.trained_to(history.done, seconds))
+            ended = (self._member.run_options.run_clock or self._world.now)()
+            revision = history.revision.trained_to(history.done, seconds)
+            history.record_revision(revision.with_sessions([(max(0.0, ended - seconds), ended)]))
             self._interval_s = seconds
             self._counted_at = now
 

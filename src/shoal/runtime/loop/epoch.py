@@ -36,6 +36,7 @@ class RunOptions:
         spare_bytes: the space that shards may take in a folder of the cache, beside the run's checkpoints.
         is_kept: this worker has finished the run before, and resumes only to hand the result over.
         take_order: gives the latest request of this member's user to change the settings.
+        run_clock: gives the time by a clock that all members share, if `World.now` is not one.
     """
 
     executor: Callable[[World, Job, Plan], Executor]
@@ -63,6 +64,7 @@ class RunOptions:
     ends_run: Callable[[], bool] = lambda: False
     revision: Revision | None = None
     take_order: Callable[[], Order | None] = lambda: None
+    run_clock: Callable[[], float] | None = None
     is_expelled: Callable[[Peer], bool] = lambda peer: False
     on_work: Callable[[Mapping[Peer, float]], None] = lambda work: None
     on_rest: Callable[[], object] = gc.collect

@@ -7,6 +7,7 @@ They have a `Revision`, which each member stores in its run folder. An organiser
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -20,6 +21,7 @@ from shoal.utils.files import write_whole
 
 type Steps = Annotated[int, Field(ge=1)]
 type Amount = Annotated[float, Field(ge=0, allow_inf_nan=False)]
+type Session = tuple[Amount, Amount]
 
 NOTICED_RISE = 1.05
 SHORTEST = 0.75
@@ -35,6 +37,8 @@ TOLERANCE = 0.05
 DOUBT = 0.05
 """The steps stay if they would miss the time by less than `TOLERANCE`, and `DOUBT` for each time that the rest of the
 run is as long as its past. An early speed may be that of one evening."""
+PAUSE_SHARE = 1e-4
+"""A pause of less than this share of a run's time does not end a session."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,6 +49,8 @@ class Pace:
         step, seconds: its steps and its training time so far.
         recent_steps, recent_s: the same, with less weight for what is long past.
         returns: its returns to a checkpoint. The steps that these have undone do not count, but their time does.
+        sessions: from when until when a timed run has trained, by its own clock. They include the time of steps that
+            were discarded, and count it once if members trained apart at the same time.
     """
 
     step: int = 0
@@ -52,6 +58,7 @@ class Pace:
     recent_steps: Amount = 0.0
     recent_s: Amount = 0.0
     returns: int = 0
+    sessions: tuple[Session, ...] = ()
 
     @property
     def step_s(self) -> float | None:
@@ -165,6 +172,19 @@ class Revision:
             recent_s=weight * pace.recent_s + seconds,
         )
         return replace(self, pace=pace)
+
+    def with_sessions(self, further: Iterable[Session]) -> Revision:
+        """This revision, once it is known that the run has also trained in these sessions."""
+        if self.timed is None:
+            return self
+        sessions = list[Session]()
+        for start, stop in sorted([*self.pace.sessions, *further]):
+            if sessions and start <= sessions[-1][1] + PAUSE_SHARE * self.timed.seconds:
+                sessions[-1] = sessions[-1][0], max(stop, sessions[-1][1])
+            else:
+                sessions.append((start, stop))
+        seconds = max(self.pace.seconds, sum(stop - start for start, stop in sessions))
+        return replace(self, pace=replace(self.pace, seconds=seconds, sessions=tuple(sessions)))
 
     def steps_in_time(self) -> int:
         """The steps that the run should have at its present pace."""

@@ -38,7 +38,7 @@ class Member:
         founder: whether it continues alone if none of them answers.
         host: as for `run_open`; None if it is its machine's only worker, or must reach the others over iroh.
         ledger: its spent privacy budget.
-        is_host, keep_s, ends_run: as for `work`.
+        is_host, keep_s, ends_run, run_clock: as for `work`.
     """
 
     def __init__(self, prepared: Prepared, peer: str) -> None:
@@ -54,6 +54,7 @@ class Member:
         self.is_host = network.is_host
         self.keep_s = network.keep_s
         self.ends_run = network.is_ending
+        self.run_clock = network.now
         self.founder = may_train_alone(prepared.folder)
         self.known: dict[str, str] = {}
         if prepared.joined or not self.founder:

@@ -171,6 +171,7 @@ def run_session(
             keep_s=0.0 if member is None else member.keep_s,
             ends_run=lambda: member is not None and member.ends_run(),
             take_order=lambda: member and stored(Order, prepared.folder.order),
+            run_clock=member and member.run_clock,
             is_expelled=lambda peer: member is not None and member.is_expelled(peer),
             on_work=lambda work: None if member is None else member.doing.note_work(work),
             on_rest=partial(_rest, mailbox),
