@@ -5,9 +5,9 @@
     python benchmarks/week.py thirty --days 1 --members 6
 
 **The club.** Ten members each live at UTC+1, UTC-5 and UTC+9, with the `CARDS` in turn. On four days in five, a member
-comes between 17:00 and 21:00 and stays for 3 to 8 hours. It leaves by Ctrl-C (60 %), a power cut (15 %) or a sleep until
-its next visit (25 %). The host is such a member too, and no machine stays on. Links carry 20 Mbit/s up and 100 Mbit/s
-down, with a latency of 75 ms. All read the corpus of 100 B tokens from the Hub, which is not simulated.
+comes between 17:00 and 21:00 and stays for 3 to 8 hours. It leaves by Ctrl-C (60 %), a power cut (15 %) or a sleep
+until its next visit (25 %). The host is such a member too, and no machine stays on. Links carry 20 Mbit/s up and
+100 Mbit/s down, with a latency of 75 ms. All read the corpus of 100 B tokens from the Hub, which is not simulated.
 
 **The run.** Model, batch and cards' times are those of `shoal worth --size 560M`. `--time` is the part of the week in
 which somebody is present. The steps are planned by the product's rule for the `EXPECTED` cards, as many as are present
@@ -52,6 +52,7 @@ from shoal.analysis.predict.pretraining import Predicted
 from shoal.analysis.predict.worth import Homes
 from shoal.cluster import Cluster
 from shoal.cluster.cards import Card, device_names, named_card
+from shoal.cluster.cluster import Links
 from shoal.core import resolution
 from shoal.core.plan import BlockSpec, ParamSlice, Plan
 from shoal.core.streaming import offloading_devices
@@ -98,6 +99,7 @@ def with_one_bucket(plan: Plan) -> Plan:
 
 
 def far_apart(cluster: Cluster) -> Cluster:
+    assert isinstance(cluster.links, Links)
     hosts = {name: replace(host, down_bytes_per_s=DOWNLINK_BYTES_PER_S) for name, host in cluster.hosts.items()}
     rules = {name: replace(rule, latency_s=LATENCY_S) for name, rule in cluster.links.within_island.items()}
     return replace(cluster, hosts=hosts, links=replace(cluster.links, within_island=rules))

@@ -28,6 +28,7 @@ from shoal.mixing._delta_exchange import OneHop, TwoHops
 from shoal.runtime.elastic import contents, meeting
 from shoal.runtime.elastic.controller import Controller
 from shoal.runtime.elastic.decision import Role
+from shoal.runtime.elastic.known_links import KnownLinks
 from shoal.runtime.elastic.layout import Idle
 from shoal.runtime.elastic.replicas.layout import ReplicaLayout
 from shoal.runtime.loop.epoch import Epoch
@@ -36,6 +37,7 @@ from shoal.runtime.loop.membership import LOAD
 from shoal.runtime.loop.settings import Revision, Timed, store
 from shoal.runtime.step import state_transfer
 from shoal.runtime.worker import Report, RunFolder, work
+from shoal.runtime.worlds.membership.roster import Roster
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.faults import Arrive, Jitter
 from shoal.simulation.virtual.simulation import Simulation
@@ -134,7 +136,7 @@ class _Director:
         return self._run.loop.time() + self._skipped_s
 
     def _switch(self, machine: Machine, use: Use | None) -> None:
-        training = (Use.STEPS, Use.MEETINGS, Use.FAILURES, Use.CHECKPOINTS)
+        training = (Use.STEPS, Use.ROUNDS, Use.LINKS, Use.MEETINGS, Use.FAILURES, Use.CHECKPOINTS)
         if any(each.has_trained and each.use in training for each in self.machines.values()):
             self.played.training_s += self.now - self._counted_at
         self._counted_at = self.now
@@ -379,8 +381,22 @@ def _observed(director: _Director, club: Club) -> Generator[None]:
         await original(controller, *arguments)
 
     async def pause(original: Any, training: Training, **options: object) -> None:
-        director.record(training.world.me, Use.MEETINGS)
+        director.record(training.world.me, Use.ROUNDS)
         await original(training, **options)
+
+    async def measure(original: Any, links: Any, reports: object) -> bool:
+        director.record(links._world.me, Use.LINKS)
+        has_measured = await original(links, reports)
+        director.record(links._world.me, Use.MEETINGS)
+        return has_measured
+
+    def once_awake(original: Any, owner: Any, *arguments: object) -> None:
+        """The simulator lets a sleeper's timers go on."""
+        freeze = director.machines[owner._me if isinstance(owner, Roster) else owner.me].freeze
+        if freeze is None:
+            original(owner, *arguments)
+        else:
+            owner._loop.at(freeze.at + freeze.seconds, lambda _: original(owner, *arguments), None)
 
     async def advance(original: Any, training: Training) -> None:
         await original(training)
@@ -418,6 +434,9 @@ def _observed(director: _Director, club: Club) -> Generator[None]:
         around(Controller, "_begin", begin),
         around(Controller, "recover", recover),
         around(Training, "pause", pause),
+        around(KnownLinks, "measure", measure),
+        around(Roster, "_remind", once_awake),
+        around(VirtualWorld, "_fade", once_awake),
         around(Training, "advance", advance),
         around(VirtualWorld, "run", run),
         around(meeting, "decide", decide),
