@@ -40,6 +40,10 @@ SPIKES = {"code": ((90, 30.0), (110, 1e3), (110, 1e25)), "sums": ((90, 40.0),)}
 """Text → the first step and the factor of each spike."""
 COMMON = ("run.precision=float32", "run.threads=1", "run.sample=0", "run.eval_every=0")
 PRETRAINING = (*COMMON, "run.checkpoint_every=20", "run.eval_batches=128", "data.sequence=32", "batch.size=32")
+REWARD = """\
+def digits(completions, **columns):
+    return [float(sum(map(str.isdigit, str(text)))) for text in completions]
+"""
 MOST_LOSS = 1.02
 MOST_STEPS = 1.25
 
@@ -125,22 +129,19 @@ def noisy_jobs(problems: Sequence[dict[str, str]]) -> dict[str, list[str]]:
     short = sorted(problems, key=lambda each: len(each["question"] + each["answer"]))[:400]
     questions = [each["question"] for each in short]
     answers = [each["answer"] for each in short]
-    results = [answer.rpartition(" ")[2] for answer in answers]
     write_records("answers", short)
     write_records("labels", [{"text": text, "label": int("$" in text)} for text in questions])
     pairs = zip(questions, answers, [*answers[1:], answers[0]], strict=True)
     write_records("pairs", [{"prompt": prompt, "chosen": good, "rejected": bad} for prompt, good, bad in pairs])
-    prompts = zip(questions, results, strict=True)
-    write_records(
-        "prompts", [{"prompt": each[-60:], "answer": result, "pattern": r"(?s).*\d.*"} for each, result in prompts]
-    )
+    write_records("prompts", [{"prompt": question[-60:]} for question in questions])
+    Path("scores.py").write_text(REWARD)
     single = as_flags(("batch.size=1", f"run.steps={STEPS}"))
-    sampled = as_flags(("grpo.max_tokens=4", "batch.size=8", "run.steps=40"))
+    sampled = as_flags(("grpo.max_tokens=4", "batch.size=8", "run.steps=30"))
     return {
         "answers": ["finetune", "./base", "answers.jsonl", *single],
         "labels": ["finetune", "./base", "labels.jsonl", *single],
         "pairs": ["finetune", "./base", "pairs.jsonl", *as_flags(("batch.size=2", "run.steps=100"))],
-        "prompts": ["finetune", "./base", "prompts.jsonl", "--reward", "pattern", *sampled],
+        "prompts": ["finetune", "./base", "prompts.jsonl", "--reward", "scores.py:digits", *sampled],
     }
 
 
