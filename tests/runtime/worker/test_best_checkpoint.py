@@ -182,7 +182,7 @@ def test_a_resumed_run_remembers_its_best_step(
     assert ends(members.run((A, B, C))) == {(6, False)}
     patient = members.with_job(members.job.with_values({"run.patience": 3}))
     assert ends(patient.run((A, B, C))) == {(10, False)}
-    assert members.saved(B) == [BEST_STEP, 10]
+    assert members.saved(B) == [BEST_STEP, 6, 10]  # the run had finished after six
 
 
 def test_patience_alone_is_enough(make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
