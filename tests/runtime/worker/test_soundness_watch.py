@@ -1,0 +1,35 @@
+"""Which members' losses count when their roles have changed since the last report."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import pytest
+
+from shoal.job import Job
+from shoal.runtime.loop.divergence import Losses, SoundnessWatch
+
+
+def row(loss: float, *, failed: int = 0, scored: int) -> Losses:
+    return Losses(100 * loss, 100, first_loss=100.0, first_weight=100, failed_steps=failed, scored_steps=scored)
+
+
+def watch_after(job: Job, *reports: list[Losses]) -> SoundnessWatch:
+    watch = SoundnessWatch(None)
+    for number, rows in enumerate(reports, 1):
+        watch.observe_losses(10 * number, rows, job, is_judged=True, is_elastic=True)
+    return watch
+
+
+def test_the_loss_of_a_former_last_stage_does_not_hide_a_spike(make_job: Callable[..., Job]) -> None:
+    watch = watch_after(make_job("run.steps=90"), [row(1.0, scored=10)], [row(1.0, scored=0), row(50.0, scored=9)])
+    assert watch.history.spike == (50.0,) and watch.history.sound == 5
+
+
+@pytest.mark.parametrize(("scored", "has_failed"), [(1, True), (10, False)])
+def test_one_last_step_without_a_finite_loss_fails_unless_the_one_before_is_known(
+    make_job: Callable[..., Job], scored: int, has_failed: bool
+) -> None:
+    watch = watch_after(make_job("run.steps=10"), [row(math.nan, failed=1, scored=scored)])
+    assert watch.is_alarmed == has_failed
