@@ -27,6 +27,13 @@ def test_the_loss_of_a_former_last_stage_does_not_hide_a_spike(make_job: Callabl
     assert watch.history.spike == (50.0,) and watch.history.sound == 5
 
 
+def test_a_spike_at_half_of_the_members_raises_no_alarm_but_leaves_the_model_in_doubt(
+    make_job: Callable[..., Job],
+) -> None:
+    watch = watch_after(make_job("run.steps=90"), [row(1.0, scored=10)], [row(1.0, scored=1), row(50.0, scored=1)])
+    assert not watch.history.spike and watch.history.sound == 5
+
+
 @pytest.mark.parametrize(("scored", "has_failed"), [(1, True), (10, False)])
 def test_one_last_step_without_a_finite_loss_fails_unless_the_one_before_is_known(
     make_job: Callable[..., Job], scored: int, has_failed: bool

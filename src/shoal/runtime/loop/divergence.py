@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from statistics import median_low
+from statistics import median_high, median_low
 from typing import Any, NamedTuple
 
 from shoal.core.plan import Plan
@@ -133,17 +133,19 @@ class SoundnessWatch:
         if not active or not self._can_return:
             return
         total = Losses(*map(sum, zip(*active, strict=True)))
-        loss = total.loss / total.weight
+        losses = [total.loss / total.weight]
         if is_elastic:
             active = [row for row in active if row.scored_steps] or active
-            loss = median_low(_ordered(row.loss / row.weight) for row in active)
+            losses = [_ordered(row.loss / row.weight) for row in active]
         failed_steps = median_low(row.failed_steps for row in active)
         limit = Limit(
             factor=job.run.divergence_limit if is_judged else 0.0, batch=job.batch.size, is_steady=not job.data.private
         )
         is_last = done >= job.run.steps
         before = self.history.with_start(total.first_loss, total.first_weight)
-        self.history = before.after(done, loss, limit, is_last=is_last)
+        self.history = before.after(done, median_low(losses), limit, is_last=is_last)
+        if before.after(done, median_high(losses), limit, is_last=is_last).spike:  # a joiner may have older weights
+            self.history = replace(self.history, sound=before.sound)
         if median_low(row.is_failing for row in active):
             self.history = replace(self.history, sound=before.sound)
             if is_last or failed_steps >= job.run.max_bad_steps:
