@@ -14,7 +14,10 @@ from shoal.core.state import checkpoint, rotation, soundness
 from shoal.core.state.soundness import Soundness
 from shoal.job import Job
 from shoal.runtime.loop import returns
+from shoal.runtime.loop.divergence import SoundnessWatch
 from shoal.runtime.loop.folder import RunFolder
+from shoal.runtime.loop.history import History
+from shoal.runtime.loop.settings import Revision
 
 
 def save(folder: Path, step: int, *, sound: int | None = None, finished: bool = False) -> int:
@@ -85,3 +88,10 @@ def test_an_ordered_return_sets_the_newest_and_the_finished_model_aside(tmp_path
     assert checkpoint.committed(folder.checkpoints) == [10]
     assert checkpoint.committed(tmp_path / "set-aside" / "1") == [30, 50]
     assert returns.stored(folder).targets == (10,)
+
+
+def test_a_finished_model_stays_one_if_its_step_is_saved_again() -> None:
+    job = Job()
+    history = History(SimpleNamespace(now=lambda: 0.0), job, Revision.of(job), SoundnessWatch(None))
+    history.resume(20, soundness.as_meta(Soundness(), finished_at=20))
+    assert [soundness.FINISHED in history.meta_at(step) for step in (20, 21, job.run.steps)] == [True, False, True]

@@ -280,3 +280,8 @@ def as_meta(history: Soundness, *, finished_at: int | None = None) -> dict[str, 
 def in_meta(meta: Mapping[str, Any]) -> Soundness | None:
     """The inverse of `as_meta`; None if the checkpoint has no such record."""
     return _SOUNDNESS.validate_python(meta[KEY]) if KEY in meta else None
+
+
+def may_be_result(meta: Mapping[str, Any]) -> bool:
+    """Whether a checkpoint is a finished model, or has no record that would say so."""
+    return bool(meta.get(FINISHED)) or KEY not in meta

@@ -158,6 +158,8 @@ class History:
         """The present members that run `RunOptions.shared_code`."""
         self._evaluated_step: int | None = None
         self._saved_step: int | None = None
+        self._result_step: int | None = None
+        """The last step with which the run has finished. Its checkpoint stays a result if it is written again."""
 
     # ------------------------------------------------------------------------------------------------- the run's life
 
@@ -234,11 +236,15 @@ class History:
         self.reported_step = step
         self.best = best.in_meta(meta) if self.job.run.keep_best else None
         self.watch.restore(step, meta)
+        if soundness.may_be_result(meta):
+            self._result_step = step
 
     def meta_at(self, step: int) -> dict[str, Any]:
         """The metadata for the manifest of the checkpoint of `step`."""
-        is_finished = is_last_step(self.job, step, self.best) or self.lifecycle.budget_exhausted
-        finished_at = step if is_finished and not self.watch.is_alarmed else None
+        is_last = is_last_step(self.job, step, self.best) or self.lifecycle.budget_exhausted
+        if is_last and not self.watch.is_alarmed:
+            self._result_step = step
+        finished_at = step if step == self._result_step else None
         return best.as_meta(self.best) | soundness.as_meta(self.watch.history, finished_at=finished_at)
 
     def record_start(self) -> None:
