@@ -241,7 +241,7 @@ class Homes:
     def resumed_alone(self) -> list[list[Any]]:
         """The losses of `MORE` further steps on the host alone."""
         folder = self.folder(HOST)
-        before = len(losses(folder))
+        before = len({(kind, step) for kind, step, _ in losses(folder)})  # a resume drops repeated lines
         settings = [f"--set={key}={value}" for key, value in self.run.rederived.items()]
         program = self.start(HOST, *self.run.words, *settings, "--resume", f"--steps={last_step(folder) + MORE}")
         _, errors = program.communicate()
