@@ -169,9 +169,10 @@ def show(club: Club, played: Played) -> None:
     with_standby = computing_share(total, with_standby=True)
     print(f"  a further {hours(total[Use.STANDBY])} {Use.STANDBY.value}; with them, computing is {with_standby:.1%}")
     print(f"  {played.kept_passes_s / total[Use.PASSES]:.1%} of the computing is in the final model")
-    for loss in played.losses:
-        note = "UNANNOUNCED" if loss.note is None else f"{clock(loss.note.at)} {loss.note.peer}: {loss.note.text[:90]}"
-        print(f"    lost steps {loss.start:,} to {loss.stop:,}: {note}")
+    unannounced = [loss for loss in played.losses if loss.note is None]
+    print(f"  {len(played.losses)} branches were lost, {len(unannounced)} of them unannounced")
+    for loss in unannounced:
+        print(f"    steps {loss.start:,} to {loss.stop:,}")
     decisions_s = played.decisions_s
     print(f"  {len(decisions_s)} decisions took {sum(decisions_s):.0f} s of CPU, and at most {max(decisions_s):.2f} s")
     reasons = Counter(re.sub(r"friend-\d+|host|[\d.]+", "…", reason) for reason in played.renewals.elements())

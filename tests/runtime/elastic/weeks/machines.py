@@ -41,6 +41,7 @@ class Machine:
     use: of its time since `booked_at`; None while it is absent.
     in_turn: its computations in the turn under way.
     turns: the accounts of its latest turns.
+    asleep_in: the use with which it goes on after the sleep that is its `freeze`.
     """
 
     peer: Peer
@@ -58,6 +59,7 @@ class Machine:
     in_turn: Seconds = field(default_factory=no_seconds)
     turns: deque[Seconds] = field(default_factory=lambda: deque(maxlen=WINDOW_TURNS))
     freeze: Freeze | None = None
+    asleep_in: Use | None = None
 
     @property
     def is_running(self) -> bool:

@@ -207,7 +207,10 @@ class _Director:
         machine.is_stopped = False
         if machine.freeze is not None:
             machine.wake(self._run)
-        self._switch(machine, Use.FAILURES if machine.is_running else Use.STARTING)
+            for group in self._groups.values():
+                if group.stretch is machine.stretch:  # it may go on, if this member was alone
+                    group.ends.clear()
+        self._switch(machine, machine.asleep_in if machine.is_running else Use.STARTING)
         if not machine.is_running:
             self._run.loop.call_later(self._club.starting_s, self._launch, machine)
 
@@ -227,6 +230,7 @@ class _Director:
         if parting is Parting.CTRL_C and machine.is_running:
             machine.is_stopped = True
             return
+        machine.asleep_in = machine.use
         self.record(machine.peer, Use.FAILURES, ended=Use.FAILURES)
         self._switch(machine, None)
         if machine.is_running and parting is Parting.SLEEP:

@@ -49,7 +49,7 @@ class Group:
 
     def steady_skip(self, training: Training, within_s: float, until_change_s: float) -> Skip:
         """The steps that fit both times; none until the epoch has settled."""
-        if len(self.skips) < SETTLING_TURNS + WINDOW_TURNS:
+        if len(self.skips) < SETTLING_TURNS + WINDOW_TURNS or len(self.ends) <= WINDOW_TURNS:
             return Skip()
         stride = training.parts.trainer.drawn.stride
         turn_s = (self.ends[-1] - self.ends[0]) / WINDOW_TURNS
