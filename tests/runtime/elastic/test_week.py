@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -26,7 +27,7 @@ HOURS = (
 )
 
 
-def club_of(time_s: float, steps: int) -> Club:
+def club_of(time_s: float, steps: int, hours: Sequence[tuple[str, float, float, Parting]] = HOURS) -> Club:
     crowd = crowds.Crowd(members=3, settings=(f"run.steps={steps}", "run.log_every=1"))  # as in a pretraining
     job = crowds.job_of(crowd)
     return Club(
@@ -34,7 +35,7 @@ def club_of(time_s: float, steps: int) -> Club:
         timed=Timed(seconds=time_s, planned=steps, most=10 * steps),
         cluster=crowds.cluster_of(crowd, crowd.members),
         plans=dict.fromkeys(crowd.peers, crowds.plan_of(job)),
-        visits=[Visit(peer, start * HOUR_S, stop * HOUR_S, parting) for peer, start, stop, parting in HOURS],
+        visits=[Visit(peer, start * HOUR_S, stop * HOUR_S, parting) for peer, start, stop, parting in hours],
         starting_s=10.0,
         saving_s=1.0,
         cpu_clock=lambda: 0.0,
@@ -49,6 +50,17 @@ def test_a_club_keeps_to_its_time_although_an_hour_with_nobody_costs_it_steps(tm
     assert computing_share(played.total, with_standby=True) > 0.85
     assert played.losses and all(loss.note is not None for loss in played.losses)
     assert played.kept_passes_s < 0.95 * played.total[Use.PASSES]
+
+
+def test_a_member_whose_branch_is_discarded_is_told_of_the_steps_after_its_last_checkpoint(tmp_path: Path) -> None:
+    hours = (
+        (HOST, 0.0, 0.1, Parting.CTRL_C),
+        (FIRST, 0.05, 0.3, Parting.CRASH),
+        (HOST, 0.4, 1.0, Parting.CTRL_C),
+        (FIRST, 0.9, 1.0, Parting.CTRL_C),
+    )
+    (loss,) = play(club_of(9 * HOUR_S, 4000, hours), tmp_path).losses
+    assert loss.note is not None and loss.note.peer == FIRST
 
 
 def test_skipping_steady_steps_changes_neither_the_end_nor_the_share_of_computing(tmp_path: Path) -> None:

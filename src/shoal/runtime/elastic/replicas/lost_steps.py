@@ -54,6 +54,8 @@ class LostSteps:
         if self._file is not None and member.run_options.resume:
             with suppress(OSError, ValueError):
                 self._history.attendance.add_furthest(_RECORDS.validate_json(self._file.read_bytes()))
+        self._reached = self._furthest.step if self._world.me in self._furthest.holders else 0
+        """The step that its model had reached before a crash, until it trains again. Its checkpoint may be older."""
 
     @property
     def _furthest(self) -> Furthest:
@@ -117,7 +119,10 @@ class LostSteps:
             if side not in self._announced:
                 self._announced.add(side)
                 work = f"the {side.samples:,} samples that {names(side.members)} trained on apart from the others"
-                self._member.note(f"{work}, up to step {side.step}, {DISCARDED}", decision.step)
+                step = max(side.step, self._reached) if self._world.me in side.members else side.step
+                self._member.note(f"{work}, up to step {step}, {DISCARDED}", decision.step)
+        if self._world.me in decision.active:
+            self._reached = 0
         furthest = self._furthest
         if decision.step >= furthest.step or self._world.me not in decision.active:
             self._has_gone_back = False
