@@ -264,6 +264,7 @@ class _Director:
             self.record(peer, Use.STANDBY if role is Role.STANDBY and not is_bypassed else Use.CATCHING_UP)
         else:
             self.record(peer, Use.STEPS if role is Role.WORKER else Use.STANDBY)
+        if isinstance(entry, Epoch):  # a group that waits has taken its common model too
             self._join_group(self.machines[peer], controller._world, decision)
 
     def _join_group(self, machine: Machine, world: World, decision: Any) -> None:
