@@ -20,7 +20,8 @@ from shoal.runtime.step.trainer import Trainer
 REVISIONS_FROM = 130_000
 SHARE = 0.4
 ANNOUNCING_STEPS = 4
-"""Nothing happens to the host for so many of its steps after its order, in which the anchor hears of it."""
+"""Nothing happens to the host for so many of its steps after its order, in which the anchor hears of it. Nor is a
+member exiled before then, since it would train to the first end."""
 
 
 def with_revision(schedule: Schedule) -> Schedule:
@@ -29,6 +30,7 @@ def with_revision(schedule: Schedule) -> Schedule:
     if schedule.seed < REVISIONS_FROM or schedule.layout == TIMING or random.random() >= SHARE:
         return schedule
     undisturbed_s = min((event.at for event in schedule.of(schedule.host, *AWAY, *GONE)), default=schedule.ended_at)
+    undisturbed_s = min([undisturbed_s, *(event.at for event in schedule.of_kind("exile"))])
     latest = min(0.5 * earliest_end(schedule), undisturbed_s - ANNOUNCING_STEPS * schedule.host_step_s)
     if latest <= 0 or schedule.has_weak_host:
         return schedule
