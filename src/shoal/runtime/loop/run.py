@@ -77,7 +77,8 @@ class Run:
         Raises:
             GoingBack: the workers return to a sound checkpoint.
         """
-        await self._membership.prepare()
+        if not self._world.open or self._world.me in self._world.peers:  # a member may have left while it went back
+            await self._membership.prepare()
         try:
             outcome = await (self._run_elastic() if self._world.open else self._run_fixed())
         except PeerError as error:
