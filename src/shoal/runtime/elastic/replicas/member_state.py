@@ -236,7 +236,8 @@ def plan_recovery(
             continue
         own = {name: start for name, start in ancestry.items() if name not in lines}
         done = _sample_account(line, side).leases
-        if (samples := _samples_since(own, done, side.values())) <= 0:
+        start = _start_of(own, side.values())
+        if not (samples := done.seen - (done & start).seen):  # those that a lost member gives back cancel none
             continue
         samples += _unshared_at_split(ancestry, lines, everyone.values())
         step = max(report.done for report in side.values())
@@ -347,10 +348,14 @@ def _since_split(side: Mapping[Peer, MemberState], other: Mapping[Peer, MemberSt
 
 def _samples_since(lines: Mapping[str, int], leases: Leases, reports: Collection[MemberState]) -> int:
     """The samples on which the members of one lineage have trained since the first of these `lines` began."""
+    return (leases | _skipped(reports)).seen - _start_of(lines, reports).seen
+
+
+def _start_of(lines: Mapping[str, int], reports: Collection[MemberState]) -> Leases:
+    """The samples that were done or skipped when the first of these `lines` began."""
     first = min(lines, key=lambda line: lines[line])
     start = next((report.starts[first] for report in reports if first in report.starts), Leases(lines[first]))
-    skipped = _skipped(reports)
-    return (leases | skipped).seen - (start | skipped).seen
+    return start | _skipped(reports)
 
 
 def _unshared_at_split(lines: Collection[str], other: Collection[str], reports: Collection[MemberState]) -> int:
