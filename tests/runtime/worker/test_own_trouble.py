@@ -127,10 +127,10 @@ def test_last_checkpoint_does_not_wait_for_a_slow_member(
     members = members_of("all-reduce", make_job, tmp_path, "run.checkpoint_every=0")
     save = Saver.save
 
-    async def delayed(saver: Saver, step: int, **options: Any) -> None:
+    async def delayed(saver: Saver, step: int, progress: Any, **options: Any) -> None:
         if saver._world.me == slow:
             await saver._world.sleep(10.0)
-        await save(saver, step, **options)
+        await save(saver, step, progress, **options)
 
     monkeypatch.setattr(Saver, "save", delayed)
     members.run((A, B, C), *(Crash(peer, at=5.0) for peer in (A, B, C)))
@@ -178,10 +178,10 @@ def test_failure_during_the_last_checkpoint_leaves_the_others_their_model(
     members = members_of(kind, make_job, tmp_path)
     save = Saver.save
 
-    async def delayed(saver: Saver, step: int, **options: Any) -> None:
+    async def delayed(saver: Saver, step: int, progress: Any, **options: Any) -> None:
         if saver._world.me == failing and step == 6:
             await saver._world.sleep(15.0)
-        await save(saver, step, **options)
+        await save(saver, step, progress, **options)
 
     monkeypatch.setattr(Saver, "save", delayed)
     session = members.run((A, B, C), Crash(failing, at=10.0))

@@ -121,6 +121,9 @@ class Revision:
         return cls(steps=job.run.steps, lr=job.optimizer.lr, clip=job.optimizer.clip)
 
     def applied_to(self, job: Job) -> Job:
+        """`job` with these settings; itself if it has them."""
+        if (self.steps, self.lr, self.clip) == (job.run.steps, job.optimizer.lr, job.optimizer.clip):
+            return job
         if self.steps != job.run.steps:
             job = job.with_values({"run.steps": self.steps, "run.epochs": None})
         return job.with_values({"optimizer.lr": self.lr, "optimizer.clip": self.clip})
