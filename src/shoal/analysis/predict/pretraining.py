@@ -51,6 +51,9 @@ MEASURING_S = 4.0
 FEWEST_STEPS = 3
 DEADLINE_S = 300.0
 BUCKET_BYTES = 25 * 2**20
+CLUB_SHARE = 0.9
+"""The share of their time that members who come and go spend in steps. The rest goes to joining, catching up, meetings
+and checkpoints (``benchmarks/week.py``). A timed run can add any number of steps, but drop only a quarter."""
 
 
 def pretraining_worth(dial: Dial, overrides: Sequence[str], cards: Sequence[Card], uplink_bytes_per_s: float) -> Worth:
@@ -75,7 +78,7 @@ def step_time_here(threads: int | None, workers: int | None) -> StepTime:
     cards = [card for each in gpus if (card := find_card(each.model)) is not None]
     if gpus and len(cards) == len(gpus):
         cards.sort(key=lambda card: card.flops, reverse=True)  # the first one counts as the host
-        return Predicted(cards, LOOPBACK.bandwidth_bytes_per_s or 0.0)
+        return Predicted(cards, LOOPBACK.bandwidth_bytes_per_s or 0.0, is_club=False)
     if gpus:
         speeds = [device.flops for device in cluster_for(on_this_machine(len(gpus))).devices]
         return Measured(gpus[0].kind, threads or 1, sum(speeds) / speeds[0])
@@ -85,17 +88,18 @@ def step_time_here(threads: int | None, workers: int | None) -> StepTime:
 
 @dataclass(frozen=True, slots=True)
 class Predicted:
-    """The `StepTime` of a group of `cards`, at the loss of one machine."""
+    """The `StepTime` of a group of `cards`, at the loss of one machine. In a club, each is another member's."""
 
     cards: Sequence[Card]
     uplink_bytes_per_s: float
+    is_club: bool = True
 
     def __call__(self, given: Draft, recipe: Recipe) -> float:
         job = stand_in(given, recipe)
         step_s = predict_worth(job, self.cards, self.uplink_bytes_per_s, may_quantise=False).together_s
         if step_s is None:  # planning refuses it, with the remedies
             return recipe.flops_per_step / sum(card.flops for card in self.cards)
-        return step_s
+        return step_s / CLUB_SHARE if self.is_club and len(self.cards) > 1 else step_s
 
 
 @dataclass(frozen=True, slots=True)
