@@ -174,7 +174,7 @@ HOSTED_STEPS = 2000
 PACED = f"import pacing; pacing.install(); pacing.ENDLESS_STEPS = {HOSTED_STEPS}; pacing.REPORT_S = 0.1\n"
 """A prelude with which such a run rests between its steps."""
 GIVES_ALL_SAMPLES = """
-tuning.Tuner._divisions = lambda tuner: iter([(0.0, {peer: 6 // len(tuner.speeds) for peer in tuner.speeds})])
+tuning.Tuner._divisions = lambda tuner, *_: iter([(0.0, {peer: 6 // len(tuner.speeds) for peer in tuner.speeds})])
 """
 """A prelude with which every member of the run "three" computes, as it would with a large model."""
 ENTER = f"import ctypes, os, sys; assert not ctypes.CDLL(None).setns(os.open(sys.argv[1], 0), {CLONE_NEWNET})\n"
