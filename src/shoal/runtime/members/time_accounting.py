@@ -9,13 +9,16 @@ from shoal.core.world import Peer
 from shoal.runtime.elastic.notices import NOTICE
 from shoal.runtime.elastic.stages.replication import HEADER, SHARD, STORED
 from shoal.runtime.elastic.transfers import kinds_of
-from shoal.runtime.loop.checkpointing import WHOLE
+from shoal.runtime.loop.checkpointing import PROGRESS, WHOLE
+from shoal.runtime.loop.membership import VERDICT
 from shoal.runtime.loop.stopping import AFTER, ASK, AT, WHEN
 from shoal.runtime.roster.time_breakdown import Spent
 from shoal.utils.intervals import Interval, common, length, union
 from shoal.utils.trace import Span
 
-BACKGROUND = frozenset({AFTER, ASK, AT, WHEN, WHOLE, HEADER, STORED, NOTICE, "metric", "eval", *kinds_of(SHARD)})
+BACKGROUND = frozenset(
+    {AFTER, ASK, AT, WHEN, VERDICT, WHOLE, PROGRESS, HEADER, STORED, NOTICE, "metric", "eval", *kinds_of(SHARD)}
+)
 """Kinds of messages that run in the background and never delay training; one waits from the start of the run to its
 end. Their bytes count, their time does not."""
 
