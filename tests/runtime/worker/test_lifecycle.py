@@ -148,7 +148,9 @@ def test_nothing_follows_the_report_but_the_end(graph: dict[Lifecycle, dict[Even
     assert all({*graph[state].values()} == {state} for state in finished)
 
 
-def test_final_model_gives_way_only_to_another_or_to_further_steps(graph: dict[Lifecycle, dict[Event, Lifecycle]]) -> None:
+def test_final_model_gives_way_only_to_another_or_to_further_steps(
+    graph: dict[Lifecycle, dict[Event, Lifecycle]],
+) -> None:
     causes = {
         event
         for state, successors in graph.items()

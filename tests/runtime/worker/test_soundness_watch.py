@@ -7,7 +7,9 @@ from collections.abc import Callable
 
 import pytest
 
+from shoal.core.state.soundness import Returns, Soundness, Verdict
 from shoal.job import Job
+from shoal.runtime.elastic.returning import _deciding
 from shoal.runtime.loop.divergence import Losses, SoundnessWatch
 
 
@@ -40,3 +42,11 @@ def test_one_last_step_without_a_finite_loss_fails_unless_the_one_before_is_know
 ) -> None:
     watch = watch_after(make_job("run.steps=10"), [row(math.nan, failed=1, scored=scored)])
     assert watch.is_alarmed == has_failed
+
+
+def test_only_an_order_takes_a_finished_model_back() -> None:
+    finished = Verdict(history=Soundness.trusted(95), done=100)
+    spiked = Verdict(history=Soundness(returns=Returns(targets=(85,), reached=100)))
+    ordered = Verdict(history=Soundness(returns=Returns().after_order(10)))
+    assert [*_deciding({"a": finished, "b": spiked}, ["a"])] == ["a"]
+    assert [*_deciding({"a": finished, "b": ordered}, ["a"])] == ["a", "b"]

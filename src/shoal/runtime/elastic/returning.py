@@ -6,9 +6,11 @@ A member that has missed a return goes back too, so its state cannot prevail by 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
+from shoal.core.state.soundness import Verdict
+from shoal.core.world import Peer
 from shoal.data import Leases
 from shoal.runtime.elastic.layout import MemberContext
 from shoal.runtime.elastic.reports import Reports
@@ -43,10 +45,11 @@ class Returning:
         watch = self._watch
         self._has_asked = False
         verdicts = {peer: report.progress.verdict for peer, report in reports.items()}
-        history = after_alarm(verdicts, used, is_elastic=True)
+        deciding = _deciding(verdicts, [peer for peer, report in reports.items() if report.progress.finished])
+        history = after_alarm(deciding, used, is_elastic=True)
         going = [*verdicts]
         if history is None:
-            history = prevailing(verdicts)
+            history = prevailing(deciding)
             # The steps of a pool's member say nothing about the checkpoints that it keeps for others.
             keepers = [peer for peer, report in reports.items() if self._is_sharded and report.progress.admitted]
             steps = {peer: math.inf if peer in keepers else verdict.done for peer, verdict in verdicts.items()}
@@ -62,3 +65,10 @@ class Returning:
             self._member.monitor.stop()
             self._member.monitor.renew("members return to a checkpoint")
         return bool(going)
+
+
+def _deciding(verdicts: Mapping[Peer, Verdict], finished: Collection[Peer]) -> Mapping[Peer, Verdict]:
+    """The verdicts that count. A model that has `finished` is sound, so only a user's order takes it back."""
+    orders = max(verdict.history.returns.orders for verdict in verdicts.values())
+    final = {peer: verdicts[peer] for peer in finished if verdicts[peer].history.returns.orders == orders}
+    return final or verdicts
