@@ -122,6 +122,12 @@ def test_the_few_batches_that_are_tried_lose_under_one_percent(monkeypatch):
     assert choice.cost_s < 1.01 * exhaustive.cost_s
 
 
+def test_slower_members_get_one_sample_each_of_a_small_batch_that_fits_their_speeds():
+    speeds = dict(zip(device_names(20), [1.04] * 12 + [0.52] * 8, strict=True))
+    choice = decided(20, "T4", "run.steps=20000", speeds=speeds, least_s=0.0).order.choice
+    assert sorted(choice.shares.values()) == [1] * 8 + [2] * 12
+
+
 def test_two_members_take_the_plain_mean_and_the_jobs_batch():
     choice = decided(2, "4090").order.choice
     assert ([*choice.options], choice.stride, [*choice.shares.values()]) == (["period"], 1, [4, 4])

@@ -198,6 +198,9 @@ class Tuner(StepTimes):
         most = self.batch * (self.most_stride if len(self.by_machine(workers)) >= SMALLEST_GROUP else 1)
         least = max(len(workers), self.batch)
         sizes = {size for unit in (len(workers), self.batch) for size in _multiples(unit, least, most, growth)}
+        speeds = [*map(self.speed_of, workers)]
+        if least < (proportional := round(sum(speeds) / min(speeds))) <= most:  # the slowest takes one sample
+            sizes.add(proportional)
         return [size / self.batch for size in sorted(sizes)]
 
     # --------------------------------------------------------------------------------------------------- candidates
