@@ -264,7 +264,9 @@ def _samples(played: Played) -> Iterator[str]:
     again = max(played.finishers[member].outcome.again for member in together(played))
     may_read_more = schedule.has_shards and schedule.layout != "pool" and invariants.have_trained_apart(played)
     most = spikes.lengthening(schedule) * total
-    if len(played.drawn) < total - again or (max(played.drawn) >= most and not may_read_more):
+    is_scattered = schedule.has_shards and most > total  # a return leads into the next pass, whose blocks are leased
+    extent = len(played.drawn) - 1 if is_scattered else max(played.drawn)
+    if len(played.drawn) < total - again or (extent >= most and not may_read_more):
         yield f"samples: {len(played.drawn)} were read, up to number {max(played.drawn)}, of {total} less {again}"
     if _marks_are_reliable(played):
         marked = int(played.exports[together(played)[0]][materials.MARKS].count_nonzero())
