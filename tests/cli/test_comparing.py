@@ -29,7 +29,8 @@ def test_two_rehearsals_of_one_job_are_the_same(shoal: Shoal, tiny_job: Path) ->
     figures = found["a"]["figures"]
     assert figures["step_s"]["50"] > 0
     parts = figures["computing_s"] + figures["exposed_s"] + figures["other_s"]
-    assert parts == pytest.approx(sum(worker["step_s"] for worker in figures["workers"].values()) / 2)
+    medians = [worker["step_s"] for worker in figures["workers"].values()]
+    assert parts == pytest.approx(sum(medians) / 2, rel=1e-3)  # a progress report lengthens one of the three steps
     text = shoal("compare", "runs/tiny-virtual/1", "runs/tiny-virtual").out
     assert "losses: equal to the bit at all 6 common steps" in text
 
