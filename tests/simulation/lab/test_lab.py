@@ -210,7 +210,8 @@ with lab.up(make()) as l:
     inside = subprocess.Popen(l.command("h-0", [sys.executable, "-c", "import time; time.sleep(600)"]))
     time.sleep(0.5)
     print(l.pid, inside.pid, flush=True)
-    time.sleep(600)
+    for _ in range(6000):  # a signal that comes just before a sleep does not end it
+        time.sleep(0.1)
 """
 
 
