@@ -349,7 +349,8 @@ def _time(played: Played) -> Iterator[str]:
         if any(at > returns_at and _is_earlier_evaluation(report, schedule) for at, report in launch.reports):
             own_step_s *= 1 + EVALUATION_STEPS
         due = max(bound_s, returns_at + own_step_s + 2 * DETECTION_S) + transfers_s
-        saved_at = min(launch.results_at(schedule.steps))
+        launches = [each for each in played.launches if each.member == member]  # `shoal end` may follow the result
+        saved_at = min(at for each in launches for at in each.results_at(schedule.steps))
         if saved_at > due:
             yield f"time: {member} has the result at {saved_at:.0f} s instead of {due:.0f} s"
 
