@@ -54,8 +54,8 @@ def staying(folder: Path, keep: int, older: int) -> set[int]:
     stored = readable(folder)
     recent = checkpoint.committed(folder)[-keep:]
     history = _newest_history(stored)
-    stay = {*recent, *_indispensable(stored, history)}
-    stay |= {checkpoint.best_step(folder), history and next_sound(stored, history)} & stored.keys()
+    wanted = checkpoint.best_step(folder), history and next_sound(stored, history)
+    stay = {*recent, *_indispensable(stored, history), *(step for step in stored if step in wanted)}
     others = [step for step in stored if step not in stay and (history is None or history.is_sound(step))]
     sizes = {step: _local_bytes(stored[step]) for step in others}
     room = OLDER_DISK_SHARE * (shutil.disk_usage(folder).free + sum(sizes.values())) if others else 0.0
