@@ -242,7 +242,8 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         self._move_history_to(transition.step, finished=bool(final_holders(reports)))
         self._begin_supply(lambda: participant.drawn, reports, decision)
         epoch = self._epoch(participant.parts, plan, reports, decision, transition)
-        fields: EpochFields = {} if last is None else {"kept": dict(transition.plan.kept), **self._repeated_samples()}
+        is_first = not self._history.peers  # a return drops the `last` parts too
+        fields: EpochFields = {} if is_first else {"kept": dict(transition.plan.kept), **self._repeated_samples()}
         return replace(epoch, first_step=first_step, fields=fields)
 
     def _drawn(self, reports: Reports[MemberState], transition: Transition, shares: Mapping[Peer, int]) -> Drawn:
