@@ -247,8 +247,8 @@ def test_friends_go_back_with_a_host_that_resumes_from_an_earlier_step(
     hosting.send_signal(signal.SIGINT)
     hosting.communicate()
     assert offline_shoal(*back).status == 0
-    friend.communicate()
-    assert friend.returncode == 0
+    _, errors = friend.communicate()
+    assert friend.returncode == 0, errors
     assert checkpoint.committed(guest.home / "runs/tiny-open/1/checkpoints")[-1] == 3
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from shoal.core.state import checkpoint
 from task_jobs import FILMS, QUESTIONS, TEMPLATE, save_model, write_images, write_job, write_records
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::shoal.errors.Notice")]
@@ -134,7 +135,8 @@ def test_the_printed_commands_continue_their_own_run(shoal: Shoal, tiny_job: Pat
 @pytest.mark.parametrize("setting", ["run.keep=1", "run.on_failure=continue"])
 def test_a_replay_that_would_be_refused_is_not_suggested(shoal: Shoal, tiny_job: Path, setting: str) -> None:
     command = ("simulate", tiny_job, "--workers", 1, "--resume", "--set", setting, "--steps")
-    succeed(shoal, *command, 1)
+    succeed(shoal, *command, 2, "--set", "run.checkpoint_every=1", "--set", "run.keep=2")
+    checkpoint.withdraw(Path("runs/tiny-virtual/1/checkpoints"), 2)  # a finished model would stay
     assert succeed(shoal, *command, 3)[-1]["next"] == ["shoal simulate runs/tiny-virtual/1 --resume --steps 6"]
 
 
