@@ -122,7 +122,8 @@ def test_a_spare_finds_a_slow_path_to_it_before_the_workers_wait(tmp_path: Path)
     """They would let it fall 64 steps behind."""
     end = Event(80.0, "shoal end", (HOST,))
     events = Event(20.0, "slow direction", ("friend-7", HOST)), end
-    played = play(replace(draw(93207), events=events), tmp_path)
+    schedule = draw(93207)
+    played = play(replace(schedule, events=events, speeds={**schedule.speeds, HOST: 0.4}), tmp_path)
     assert played.events_of("roles")[0].fields["roles"][HOST] == "spare"
     assert any(note.startswith("the path between friend-7 and host") for note in played.last_launch(HOST).notes)
 
