@@ -279,7 +279,7 @@ class Progress:
 
     @property
     def step_age_s(self) -> float | None:
-        """The time since the newest step that is known to have ended in this session."""
+        """The time since the newest step ended; None before the first one after a start or a resume."""
         return None if self._stepped_at is None else self.clock() - self._stepped_at
 
     @property
