@@ -12,6 +12,7 @@ from runtime.elastic import crowds
 from runtime.elastic.crowds import BATCH, BATCH_S, HOST, PARAMETERS, Crowd
 from shoal.cluster.cards import device_names
 from shoal.core.state.block import UPDATE_BYTES_PER_ELEMENT
+from shoal.runtime.elastic.replicas.choice import Holders
 from shoal.runtime.elastic.replicas.tuning import Tuner
 from shoal.runtime.step.trainer import Trainer
 from shoal.runtime.worker import work
@@ -159,3 +160,20 @@ def test_shares_end_together_whatever_the_updates():
     times = Tuner(fixed={}, plan=plan, micro=BATCH, speeds=dict.fromkeys(peers, 10.0), links={})
     times = replace(times, updates=dict(zip(peers, (0.1, 10.2, 100.0), strict=True)))
     assert [*times.balanced_shares(peers).values()] == [306, 205, 1]
+
+
+def test_a_newcomer_replaces_a_slow_update_although_a_weak_spare_has_been_there_longer():
+    host, slow, steady, newcomer = peers = device_names(4)
+    plan = crowds.plan_of(crowds.job_of(Crowd(members=4, settings=("batch.size=12",))))
+    tuner = Tuner(
+        fixed={},
+        plan=plan,
+        micro=1,
+        speeds={host: 0.06, slow: 1.2, steady: 0.6, newcomer: 0.6},
+        updates={host: 0.6, slow: 15.0, steady: 0.06, newcomer: 0.06},
+        links={peer: {other: (0.01, FAST_BYTES_PER_S) for other in peers if other != peer} for peer in peers},
+        holders=Holders(lacking=frozenset({newcomer}), sources=(host, slow, steady), host=host),
+        steps=26,
+    )
+    present = tuner.priced({host: 0, slow: 2, steady: 10}, tuner.choose().method)
+    assert {*replace(tuner, present=present).choose().workers} == {steady, newcomer}

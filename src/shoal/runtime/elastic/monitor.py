@@ -47,6 +47,8 @@ SHORTEST_MEASUREMENT_S = 1.0
 
 SPEED_GAIN = 1.1
 """The least speed-up for which new speeds justify an epoch."""
+LONG_SHARE = 0.25
+"""A member's work besides its passes and its update is long if it takes this share of a step."""
 PAYBACK = 1.5
 """The remaining steps must save this multiple of `EpochForecast.move_s`."""
 PROBE_EVERY = 20
@@ -279,8 +281,8 @@ class Monitor:
         self.judge_speeds(done, {self._world.me: self.speed.samples_per_s})
 
     def _judge_pace(self, done: int, time: StepTime) -> None:
-        """Two workers judge for all, since each takes its own work for everybody's. Any other member speaks up only if
-        its own work outlasts a step: a spare that falls behind delays nobody at first."""
+        """Two workers judge for all, since each takes its own work for everybody's. A member with much work of its
+        own also assumes that nobody else has it: the others may blame the wrong one, or not wait for a spare yet."""
         forecast = self._forecast_if_compared
         if forecast is None or not self._can_measure(forecast):
             return
@@ -290,9 +292,11 @@ class Monitor:
         if not is_known or forecast.seconds(self.steps - done) <= window_s:
             return
         pace = meter.pace
-        is_judge = self._world.me in self._workers[:2]
-        paces = dict.fromkeys(self._workers, pace if is_judge else Pace(pace.step_s)) | {self._world.me: pace}
-        if (is_judge or pace.other_s > forecast.step_s) and forecast.changes_at(paces, done):
+        me = self._world.me
+        assumed = [pace] if me in self._workers[:2] else []
+        if pace.other_s > LONG_SHARE * forecast.step_s:
+            assumed.append(Pace(pace.step_s))
+        if any(forecast.changes_at(dict.fromkeys(self._workers, each) | {me: pace}, done) for each in assumed):
             self.renew(f"steps take {pace.step_s:.3g} s, so other members should train")
 
     def judge_speeds(self, done: int, speeds: Mapping[Peer, float]) -> None:

@@ -183,7 +183,8 @@ class Tuner(StepTimes):
             orders += [[peer for peer in by_standing if peer != host], friends]
             orders += self.link_orders(friends, friends[0])
         unit_s = LONG_SHARE * self.batch / sum(map(self.speed_of, fastest))
-        orders.append(sorted(by_standing, key=lambda peer: (self.update_s(peer) + self.delay_s([peer])) // unit_s))
+        fixed_units = {peer: (self.update_s(peer) + self.delay_s([peer])) // unit_s for peer in fastest}
+        orders += [sorted(order, key=fixed_units.__getitem__) for order in (by_standing, fastest)]
         return orders + [[peer for peer in by_standing if peer != end] for end in self._slow_path(by_standing)]
 
     def _slow_path(self, peers: Sequence[Peer]) -> list[Peer]:
