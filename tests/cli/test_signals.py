@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 import forks
+from cli.test_stalls import wait_for
 from offline import unavailable
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="looks at processes in /proc")]
@@ -142,12 +143,19 @@ def test_killed_launcher_takes_its_workers_along(start: Callable[..., Run]) -> N
     run.assert_nothing_is_left()
 
 
+def _has_pending_signal(pid: int) -> bool:
+    """Whether SIGTERM waits for this stopped process."""
+    fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    return bool(int(fields["ShdPnd"], 16) >> (signal.SIGTERM - 1) & 1)
+
+
 def test_second_signal_ends_at_once(start: Callable[..., Run]) -> None:
     run = start("--set", "run.stop_grace=600 s")
     for pid in run.workers.values():
         os.kill(pid, signal.SIGSTOP)  # they will not stop by themselves
     run.launcher.send_signal(signal.SIGINT)
-    run.launcher.send_signal(signal.SIGTERM)  # two of one kind could be delivered as one
+    wait_for(lambda: any(map(_has_pending_signal, run.workers.values())))  # or the second could be handled first
+    run.launcher.send_signal(signal.SIGTERM)
     assert run.end()[0] == 130
     run.assert_nothing_is_left()
 
