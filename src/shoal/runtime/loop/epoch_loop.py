@@ -198,8 +198,14 @@ class Training:
         if self.parts.mixing.traits.windows or self.parts.mixing.traits.gathers:  # Caramel; ZeRO
             await self.parts.mixing.settle()
 
+    async def pause_for_change(self) -> None:
+        """`pause` before the members change. A failure takes a pool back to its last checkpoint, so it first writes one
+        that it has agreed on."""
+        is_owed = not self.epoch.keeps_parts and await self.stopping.owes_save(self.history.done - 1)
+        await self.pause(save=is_owed or self.epoch.saves_on_change)
+
     async def pause(self, *, save: bool = False) -> None:
-        """Drain all communication before the members change."""
+        """Drain all communication."""
         await self.parts.mixing.leave()
         if save:
             await self._save(self.history.done)

@@ -295,7 +295,7 @@ class Run:
         await training.begin()
         while not history.is_at_end and not history.has_final_model:
             if await self._membership.regroup() != self._members:
-                await training.pause(save=training.epoch.saves_on_change)
+                await training.pause_for_change()
                 return await self._leave_epoch()
             await self._membership.before_step()
             if not (await shard_wait.before_step() and await training.stopping.may_begin(history.done)):
@@ -310,7 +310,7 @@ class Run:
             await training.release()
             raise GoingBack
         if history.is_complete and await self._membership.postpones_end():
-            await training.pause(save=training.epoch.saves_on_change)
+            await training.pause_for_change()
             return await self._leave_epoch()
         return Signal.COMPLETED
 

@@ -91,6 +91,11 @@ class Stopping:
         """Whether all peers have agreed on a checkpoint between `step` and the next one that they begin."""
         return step in self._saves
 
+    async def owes_save(self, step: int) -> bool:
+        """`saves_after`, for peers that have all finished `step` together, and will begin no other."""
+        async with self._agreeing:
+            return self.saves_after(step)
+
     async def pause(self) -> None:
         """As the leader, agree on a step after which all peers pause, unless there is one already."""
         if not self._pauses:
