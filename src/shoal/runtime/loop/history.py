@@ -124,6 +124,8 @@ class History:
         """Whether the run has got further steps after this worker had finished it."""
         self.peers: tuple[Peer, ...] = ()
         """The members of the last epoch that was announced to the user."""
+        self.is_faulty = False
+        """Whether the other members have set this one aside for its wrong results."""
         self._begin()
 
     def _begin(self) -> None:
@@ -194,6 +196,9 @@ class History:
         """This worker begins again, from the checkpoint that `watch` has gone back to."""
         self.was_extended = self.was_extended or self.has_final_model
         self._begin()
+
+    def record_fault(self) -> None:
+        self.is_faulty = True
 
     def record_failure(self) -> None:
         """A failure has ended whatever was under way."""

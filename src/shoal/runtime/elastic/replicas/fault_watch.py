@@ -32,14 +32,14 @@ class FaultWatch:
         """The algorithm of the current epoch, if this member streams deltas in it."""
         self._suspicion: Suspicion | None = None
         """That of the last epoch with deltas, unless this member has stood by since."""
-        self._is_set_aside = False
         self._has_strayed = False
         self._silent_until = 0
         """The step before which this member asks for no further epoch. If the other judges disagree, it asks again only
         when twice the steps are done."""
 
     def report(self, participant: Participant) -> Faults:
-        faults = Faults(is_set_aside=self._is_set_aside, has_strayed=self._has_strayed, loss=self._loss(participant))
+        is_set_aside = self._member.history.is_faulty
+        faults = Faults(is_set_aside=is_set_aside, has_strayed=self._has_strayed, loss=self._loss(participant))
         if self._suspicion is None:
             return faults
         faults = replace(faults, has_streamed=True, doubted=self._suspicion.doubted)
@@ -66,7 +66,7 @@ class FaultWatch:
                 self._suspicion.pardon(peer)
         if {*faulty} - {peer for peer, report in reports.items() if report.faults.is_set_aside}:
             self._silent_until = 0
-        if world.me not in faulty or self._is_set_aside:
+        if world.me not in faulty or self._member.history.is_faulty:
             return
 
         def return_to_agreed_weights() -> None:
@@ -75,7 +75,7 @@ class FaultWatch:
 
         touched = 2.0 * sum(block.nbytes for block in participant.blocks)
         await world.run(return_to_agreed_weights, Work("copy", touched_bytes=touched, lane="update"))
-        self._is_set_aside = True
+        self._member.history.record_fault()
 
     def begin(self, participant: Participant | None, seniority: Sequence[Peer] = ()) -> None:
         """Start watching an epoch. `participant` is None if this member takes no steps in it."""
