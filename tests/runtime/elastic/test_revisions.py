@@ -17,7 +17,7 @@ from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.lineage import Lineage
 from shoal.runtime.elastic.reports import MemberProgress
 from shoal.runtime.elastic.revising import agreed_revision
-from shoal.runtime.loop.settings import Order, Pace, Revision, Timed, stored
+from shoal.runtime.loop.settings import Order, Revision, RunPace, Timed, stored
 from shoal.runtime.step.trainer import Trainer
 from shoal.runtime.worker import Outcome, RunFolder, work
 from shoal.runtime.worlds.settings import WorldSettings
@@ -105,9 +105,9 @@ def test_a_returner_with_another_job_saves_and_exits_alone_although_its_name_com
 
 def test_an_organiser_who_has_been_away_changes_the_rate_but_not_the_end_that_the_others_have_moved() -> None:
     job = crowds.job_of(crowds.Crowd(members=2, settings=("run.steps=1000",)))
-    left = replace(Revision.of(job), pace=Pace(step=300))
+    left = replace(Revision.of(job), pace=RunPace(step=300))
     returner = replace(left.ordered(Order(number=7, optimizer={"lr": 1e-5}), job), number=9)
-    club = replace(left.ending_at(1500, job), number=1, pace=Pace(step=1200))
+    club = replace(left.ending_at(1500, job), number=1, pace=RunPace(step=1200))
     progress = {"host": MemberProgress(revision=returner), "friend": MemberProgress(revision=club)}
     agreed = agreed_revision(progress, job)
     assert (agreed.steps, agreed.bend, agreed.lr, agreed.number) == (1500, club.bend, 1e-5, 10)

@@ -11,7 +11,7 @@ import pytest
 
 from shoal.job import Job
 from shoal.optim.schedules import learning_rate
-from shoal.runtime.loop.settings import Order, Pace, Revision, Timed
+from shoal.runtime.loop.settings import Order, Revision, RunPace, Timed
 
 HOUR_S = 3600.0
 WEEK_S = 168 * HOUR_S
@@ -61,5 +61,5 @@ def test_too_few_members_take_longer_for_three_quarters_of_the_steps() -> None:
 
 def test_steps_that_were_trained_before_the_run_was_timed_count_towards_its_time() -> None:
     order = Order(number=1, steps=PLANNED, timed=Timed(seconds=WEEK_S, planned=PLANNED, most=PLANNED))
-    revision = replace(Revision.of(JOB), pace=Pace(step=PLANNED // 4)).ordered(order, JOB)
+    revision = replace(Revision.of(JOB), pace=RunPace(step=PLANNED // 4)).ordered(order, JOB)
     assert revision.pace.seconds == WEEK_S / 4

@@ -42,7 +42,7 @@ PAUSE_SHARE = 1e-4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Pace:
+class RunPace:
     """How far a run has come, and how fast.
 
     Args:
@@ -113,7 +113,7 @@ class Revision:
     timed: Timed | None = None
     end_order: int = 0
     optimizer_order: int = 0
-    pace: Pace = field(default=Pace(), compare=False)
+    pace: RunPace = field(default=RunPace(), compare=False)
 
     @classmethod
     def of(cls, job: Job) -> Revision:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from shoal.core import loading
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.runtime.loop.settings import Order, Pace, Revision, Timed, store, stored
+from shoal.runtime.loop.settings import Order, Revision, RunPace, Timed, store, stored
 from shoal.runtime.preparation import resumed_inputs
 from shoal.runtime.preparation.pretraining.scaling import MOST_PASSES
 from shoal.runtime.preparation.stored_runs import Request
@@ -77,7 +77,7 @@ def place(order: Order, folder: RunFolder, before: Job) -> None:
 def start(folder: RunFolder, job: Job, wanted: Request) -> None:
     """Give a run that is first hosted its revision, with the time that is `wanted`. Errors as for `place`."""
     folder.order.unlink(missing_ok=True)
-    revision = replace(Revision.of(job), pace=Pace(step=wanted.steps_done))
+    revision = replace(Revision.of(job), pace=RunPace(step=wanted.steps_done))
     if (timed := _timed(job, wanted.time_s)) is not None:
         revision = revision.ordered(Order(number=1, steps=job.run.steps, timed=timed), job)
     store(revision, folder.revision)
