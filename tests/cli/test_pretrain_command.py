@@ -151,3 +151,11 @@ def test_another_process_times_a_step_as_this_one_does() -> None:
     given = Draft(Source.parse("run.threads = 1\nbatch.size = 2", file=""))
     job = stand_in(given, recipe_for(given, scaling.shape_for(scaling.SMALLEST)))
     assert min(*timing.measure(job, torch.device("cpu")), *timing.measure_apart(job, "cpu")) > 0
+
+
+def test_a_short_run_has_a_window_for_each_worker(shoal: Shoal, monkeypatch: pytest.MonkeyPatch) -> None:
+    at_speed(monkeypatch, 1e9)
+    command = ("pretrain", "books", "--size", "60k", "--tokens", 1024, "--set=data.sequence=32", "--workers", 4)
+    assert shoal(*command, "--dry-run").status == 0
+    job = tomllib.loads(Path("books.toml").read_text())
+    assert (job["batch"]["size"], job["run"]["steps"]) == (4, 8)

@@ -21,6 +21,7 @@ from shoal.runtime.preparation.choices.draft import Draft
 from shoal.runtime.preparation.pretraining import continuation
 from shoal.runtime.preparation.pretraining.choice import choose, typed_draft
 from shoal.runtime.preparation.pretraining.dial import Dial, StepTime, dial_of, filling, run_seconds
+from shoal.runtime.preparation.slots import Slot
 from shoal.runtime.preparation.stored_runs import Request
 from shoal.utils.text import count, plural, roughly
 
@@ -88,7 +89,10 @@ def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
     if request is not None:
         return _continued(spec, source, replace(request, time_s=kept_s), dial, lengths, emit)
     with phase(emit, "reading the corpus"):
-        choice = choose(source.data, overrides, dial, machines.step_time, runs=spec.runs, hosted=is_hosted)
+        workers = spec.resources.workers or max(1, len(Slot.here().gpus))
+        choice = choose(
+            source.data, overrides, dial, machines.step_time, runs=spec.runs, hosted=is_hosted, workers=workers
+        )
     spec = with_written_job(spec, choice.settings, options, emit, command="pretrain", dry_run=source.dry_run)
     emit(machines.expectation(choice.seconds))
     if isinstance(spec.source, JobSource) and spec.source.request is not None:

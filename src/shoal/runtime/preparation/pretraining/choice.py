@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from shoal.core import loading, prompts
@@ -57,12 +57,14 @@ def choose(
     *,
     runs: Path,
     hosted: bool = False,
+    workers: int = 1,
 ) -> Choice:
     """The job that trains a new model on `data`. Paths are relative to the working folder.
 
     Args:
         overrides: ``"optimizer.lr=1e-3"``, as given to ``--set``. The other values adapt to them.
         runs: the folder of runs, which also keeps trained tokenizers.
+        workers: those of this machine, each of which needs a window in every step.
 
     Warns:
         Notice: the corpus is too small for the run.
@@ -76,6 +78,7 @@ def choose(
         name_implied_mixing(draft)
     choose_corpus(draft)
     recipe, seconds = _new_recipe(draft, dial, step_time, runs)
+    recipe = _with_least_batch(draft, recipe, workers)
     set_model(draft, recipe.shape)
     set_training(draft, recipe)
     passes = recipe.steps * recipe.batch / _windows(draft, recipe.window)
@@ -122,6 +125,14 @@ def _new_recipe(draft: Draft, dial: Dial, step_time: StepTime, runs: Path) -> tu
         filled = dials.filling(dial.time_s or dials.DEFAULT_TIME_S, recipe, step_s)
         recipe = recipe if is_limited_by_corpus and recipe.steps < filled.steps else filled
     return recipe, dials.run_seconds(recipe.steps, step_s)
+
+
+def _with_least_batch(draft: Draft, recipe: Recipe, batch: int) -> Recipe:
+    """`recipe` with at least this `batch` and as many tokens, as far as the user has left those open."""
+    if recipe.batch >= batch or draft.has("batch.size"):
+        return recipe
+    steps = recipe.steps if draft.has("run.steps") else max(1, recipe.steps * recipe.batch // batch)
+    return replace(recipe, batch=batch, steps=steps)
 
 
 def _keep_tokenizer(draft: Draft) -> None:
