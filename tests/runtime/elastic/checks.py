@@ -130,12 +130,15 @@ def last_step_at(played: Played) -> float:
 
 
 def _last_steps(played: Played) -> dict[str, float]:
-    """Member → when it first completed the last step. An exile's are not the run's, nor is a spoilt one."""
+    """Member → when it first completed the last step. An exile's are not the run's, nor is a spoilt one that a
+    return has undone. A spike needs none if the members have refused its deltas."""
     counted = [event for event in played.events_of("broken-off") if event.fields["counts"]]
     events = [e for e in (*played.events_of("step"), *counted) if e.fields["step"] == played.schedule.steps - 1]
     if played.schedule.batch != BATCH:
         events += _last_strides(played)
-    events = [e for e in events if not (played.schedule.of(e.peer, "exile") or e.fields.get("is_spoilt"))]
+    returns = max((event.fields["number"] for event in played.events_of("returned")), default=0)
+    undone = [e for e in events if e.fields.get("is_spoilt") and e.fields["generation"] < returns]
+    events = [e for e in events if not (played.schedule.of(e.peer, "exile") or e in undone)]
     return {event.peer: event.at for event in sorted(events, key=lambda event: -event.at)}
 
 

@@ -9,6 +9,7 @@ from runtime.elastic import materials
 from runtime.elastic.playing import Launch, Played
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.replicas.lost_steps import DISCARDED, GOES_BACK
+from shoal.runtime.loop.divergence import FAILED_ALONE
 
 
 def problems(played: Played) -> Iterator[str]:
@@ -60,6 +61,8 @@ def _announced_discards(played: Played, launch: Launch) -> Iterator[str]:
         if not has_trained or has_returned or before["line"] in after.get("lines", ()):
             continue
         since = min(then for then, held in meetings if held.get("line") == before["line"])
+        if _says(launch, FAILED_ALONE, since, at):
+            continue
         speakers = {each.member for each in played.launches if _says(each, DISCARDED, since, at)}
         if member not in speakers or len(speakers) < 2:
             yield f"work: {member} loses its steps up to {before['done']}, and only {sorted(speakers)} say so"

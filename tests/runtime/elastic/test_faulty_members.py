@@ -17,6 +17,7 @@ from shoal.mixing.adaptive import Adaptive
 from shoal.mixing.suspicion import FEWEST_ROUNDS, Suspicion
 from shoal.runtime.elastic.closing import FINISHED_APART
 from shoal.runtime.elastic.replicas.layout import ReplicaLayout
+from shoal.runtime.loop.divergence import FAILED_ALONE
 from shoal.runtime.step.trainer import Trainer
 from shoal.runtime.worker import work
 from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, Partition
@@ -227,19 +228,29 @@ def test_a_faulty_host_gets_the_final_model_and_trains_again_if_it_is_restarted(
     members.check_exports((A, B, C))
 
 
-def test_under_summed_gradients_only_the_member_whose_gradient_is_not_finite_ends(make_job, monkeypatch):
+@pytest.mark.parametrize(("first_step", "is_lasting"), [(0, True), (1, True), (1, False)])
+def test_a_member_whose_gradient_is_not_finite_takes_the_others_model_and_ends_if_that_recurs(
+    make_job, monkeypatch, first_step, is_lasting
+):
+    """One that has never had a finite gradient ends at once."""
+    reports = []
+
+    def retries():
+        return sum(report.fields.get("text") == FAILED_ALONE for report in reports)
+
     async def updating(mixing, block, t):
-        if mixing.world.me == C:
+        if mixing.world.me == C and t >= first_step and (is_lasting or not retries()):
             block.own_sum = block.g.fill_(math.nan).sum()
         await update(mixing, block, t)
 
     update = Adaptive.update
     monkeypatch.setattr(Adaptive, "update", updating)
-    job = make_job(*RUN, "run.steps=12", "run.max_bad_steps=3")
+    job = make_job(*RUN, "run.max_bad_steps=3")
     simulation = Simulation(homes(3, FAST), open=True, threads=1, peer_deadline=0.5, wait_deadline=20.0)
-    ends = simulation.run(lambda world: work(world, job, plan_of(job)), return_exceptions=True)
-    assert isinstance(ends[C], Diverged)
-    assert ends[A].step == 12 and ends[A].digest == ends[B].digest
+    ends = simulation.run(lambda world: work(world, job, plan_of(job), tell=reports.append), return_exceptions=True)
+    assert retries() == first_step
+    assert isinstance(ends[C], Diverged) if is_lasting else ends[C].digest == ends[A].digest
+    assert ends[A].step == job.run.steps and ends[A].digest == ends[B].digest
     assert ends[A].eval_loss < loss_of(train(make_job(*RUN, "run.steps=6"), homes(1, FAST)))
 
 

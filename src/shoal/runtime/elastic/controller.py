@@ -327,7 +327,7 @@ class Controller[HeldT, OrderT](Membership):
         watch = self._history.watch
         if watch.history.is_alarmed or watch.is_failure_common:
             return await self._ask_for_epoch("the model may not be sound")
-        watch.leave_alone(has_own_folder=False)
+        watch.fail_alone(has_own_folder=False, can_retry=False)
         return await self._ending.postpones_end(self._clock)
 
     def _begin_waiting(self) -> None:

@@ -39,7 +39,7 @@ class Returning:
             used: gives the samples that the members have drawn.
 
         Raises:
-            Diverged: only this member's gradients are not finite.
+            Diverged: only this member's gradients are not finite, and that has recurred.
         """
         world = self._member.world
         watch = self._watch
@@ -58,9 +58,11 @@ class Returning:
         if world.me in going:
             watch.pending = history
         else:
-            watch.leave_alone(has_own_folder={*(self._member.run_options.local_workers or ())} == {world.me})
             watch.adopt(history)
             self._member.history.attendance.go_back(history.returns.start, len(history.returns.targets))
+            has_own_folder = {*(self._member.run_options.local_workers or ())} == {world.me}
+            watch.fail_alone(has_own_folder=has_own_folder, can_retry=True)
+        going += [peer for peer, verdict in verdicts.items() if verdict.gradients == "diverged"]
         if going:
             self._member.monitor.stop()
             self._member.monitor.renew("members return to a checkpoint")

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from shoal.core.plan import Plan
 from shoal.core.state import Gate, soundness
-from shoal.core.state.soundness import MARGIN, Limit, Returns, Soundness, Verdict
+from shoal.core.state.soundness import MARGIN, RECURRENCE_STEPS, Limit, Returns, Soundness, Verdict
 from shoal.core.world import Peer
 from shoal.data import Leases
 from shoal.errors import Diverged
@@ -28,6 +28,7 @@ EXACT_MIXINGS = ("all-reduce", "direct-all-reduce")
 FAILING_STEPS = 2
 """A model is in doubt once so many steps in a row had gradients that are not finite."""
 NOT_FINITE = "the gradients are no longer finite"
+FAILED_ALONE = "only this machine's gradients are no longer finite: it drops its model, and takes that of the others"
 
 
 class Losses(NamedTuple):
@@ -59,6 +60,8 @@ class SoundnessWatch:
         self.history = Soundness(returns=Returns() if folder is None else returns.stored(folder).resumed())
         self.has_returned = False
         """Whether this process has gone back."""
+        self._probation_steps = 0
+        """The finite steps that this worker owes since it has last failed alone."""
         self._forget_gradients()
 
     def _forget_gradients(self) -> None:
@@ -116,6 +119,10 @@ class SoundnessWatch:
         self.scored_steps = self.scored_steps + 1 if tally.weight else 0
         self.failed_steps = self.failed_steps + 1 if has_failed else 0
         self._has_computed = self._has_computed or has_samples
+        if has_samples and not has_failed:
+            self._probation_steps = max(0, self._probation_steps - 1)
+        if self._probation_steps and self.failed_steps >= FAILING_STEPS:  # the others may be skipping these steps too
+            self.failure = self.failure or Diverged(f"at step {t}: {NOT_FINITE}, for the second time")
         is_skipped = gate.decided is not None and not gate.decided[1]
         if not (has_failed or is_skipped):
             self._failing_since = None
@@ -164,11 +171,12 @@ class SoundnessWatch:
             verdict = replace(verdict, checkpoints=returns.checkpoint_steps(self._folder))
         return verdict
 
-    def leave_alone(self, *, has_own_folder: bool) -> None:
-        """The others go on, so this worker's failure is its own. It keeps no checkpoint that the failure has spoilt.
+    def fail_alone(self, *, has_own_folder: bool, can_retry: bool) -> None:
+        """The others go on, so this worker's failure, if any, is its own. It keeps no checkpoint that the failure has
+        spoilt. Local steps can spoil a single replica, so it first goes back alone, and then takes the others' model.
 
         Raises:
-            Diverged: there is such a failure.
+            Diverged: the failure has recurred, or there is no time for another try.
         """
         if self.is_failure_common:  # of members that have left since
             self.failure = None
@@ -177,7 +185,10 @@ class SoundnessWatch:
             return
         if has_own_folder and self._folder is not None and self._failing_since is not None:
             returns.remove_unsound(self._folder, Soundness.trusted(self._failing_since - MARGIN))
-        raise self.failure
+        if self._probation_steps or not can_retry:
+            raise self.failure
+        self._probation_steps = RECURRENCE_STEPS
+        self.pending = self.history
 
     def go_back(self, job: Job, plan: Plan) -> None:
         """Carry out the `pending` return in the run folder.

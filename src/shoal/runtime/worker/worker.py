@@ -54,7 +54,7 @@ from shoal.runtime.hooks.omnilearn import AdaptiveShares
 from shoal.runtime.hooks.task_batches import TaskBatches
 from shoal.runtime.hooks.transfer_order import with_transfer_order
 from shoal.runtime.hooks.windows import WindowedExecutor
-from shoal.runtime.loop.divergence import SoundnessWatch, return_text
+from shoal.runtime.loop.divergence import FAILED_ALONE, SoundnessWatch, return_text
 from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
 from shoal.runtime.loop.history import History
@@ -167,13 +167,17 @@ async def _go_back(world: World, plan: Plan, run_options: RunOptions, history: H
         Diverged: the run gives up.
     """
     watch = history.watch
+    before = watch.returns
     await world.run(partial(watch.go_back, history.job, plan), UNLOAD)
     await world.run(run_options.on_rest, UNLOAD)
     decided = watch.returns
-    fields = {"to": decided.start, "reason": decided.reason, "rate": decided.rate, "number": len(decided.targets)}
-    world.event("returned", step=max(history.done, decided.reached), **fields)
+    text = FAILED_ALONE
+    if decided != before:
+        text = return_text(decided)
+        fields = {"to": decided.start, "reason": decided.reason, "rate": decided.rate, "number": len(decided.targets)}
+        world.event("returned", step=max(history.done, decided.reached), **fields)
     if world.open or world.me == world.members.leader:
-        run_options.tell(Report(kind="note", fields={"step": history.done, "text": return_text(decided)}))
+        run_options.tell(Report(kind="note", fields={"step": history.done, "text": text}))
     history.record_return()
 
 
