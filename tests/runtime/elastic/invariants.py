@@ -156,10 +156,15 @@ def _has_joined_the_unreached(played: Played, member: str) -> bool:
 
 
 def _ending_s(played: Played) -> float:
-    """The time for a host to be called, for the slowest member's steps until they meet, and for a pool to save."""
+    """The time for a host to be called, for the slowest member's steps until they meet, and for a pool to save. With
+    streamed deltas, a member that has just become slow may be two periods behind."""
     schedule = played.schedule
     saving_s = 0.0 if schedule.layout == TIMING else len(schedule.speeds) * materials.transfer_s(schedule)
-    return schedule.redial_s + NOTICE_S + MEETING_STEPS * schedule.step_s / min(schedule.speeds.values()) + saving_s
+    steps_s = MEETING_STEPS * schedule.step_s / min(schedule.speeds.values())
+    if (slow := schedule.slow) is not None:
+        own_s = schedule.step_s / schedule.speeds[slow.member] + slow.step_s
+        steps_s = max(steps_s, (MEETING_STEPS + 2 * (schedule.period or 0)) * own_s)
+    return schedule.redial_s + NOTICE_S + steps_s + saving_s
 
 
 def _true_second_ending(played: Played) -> Iterator[str]:
