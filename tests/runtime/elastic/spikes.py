@@ -173,9 +173,14 @@ def was_missed(played: Played) -> bool:
 
 def problems(played: Played) -> Iterator[str]:
     yield from _explained_returns(played)
-    if played.schedule.spike is not None:
+    if played.schedule.spike is not None and not _has_solved_the_task(played):
         for check in _lasting_sound_checkpoint, _sound_results, _sound_failures, _announced_returns:
             yield from check(played)
+
+
+def _has_solved_the_task(played: Played) -> bool:
+    """Whether a spike has by chance led to huge weights that are right, so that they do not show a spoilt model."""
+    return any(fields["loss"] == 0.0 for launch in played.launches for fields in launch.fields("eval"))
 
 
 def _explained_returns(played: Played) -> Iterator[str]:
