@@ -40,6 +40,7 @@ class Summary:
 
     Args:
         seconds, sent_bytes, received_bytes: since the run started or resumed. `totals` has those of all sessions.
+        flops: of the forward and backward passes of all `step` steps, without recomputation and repeated steps.
         train_loss: as in the last progress report: the mean over all workers since the report before it.
         verdict: the loss compared with n-gram baselines; empty for a pretrained model.
         tokens_per_s: all input tokens over `seconds`, which include start-up, evaluation and checkpoints.
@@ -129,6 +130,7 @@ class Summary:
     bits_per_byte_before: float | None = None
     unreached: Sequence[str] = field(default_factory=list)
     totals: Totals | None = None
+    flops: float | None = None
 
     def write(self, folder: RunFolder) -> None:
         """Write ``summary.json`` atomically, and end the session in the run's journal."""
@@ -318,6 +320,7 @@ def summarize(
     command: str | Commands,
     pace_debt: Mapping[str, float] | None = None,
     memory_above_plan: Excess | None = None,
+    step_flops: float | None = None,
 ) -> Summary:
     """Combine `progress` with the workers' outcomes.
 
@@ -399,6 +402,7 @@ def summarize(
         sent_bytes=sent_bytes,
         received_bytes=received_bytes,
         totals=history.earlier + Totals(seconds, sent_bytes, received_bytes),
+        flops=step_flops and step * step_flops,
         checkpoint=kept,
         timeline=str(folder.timeline),
         metrics=str(folder.metrics),

@@ -29,6 +29,7 @@ from shoal.launcher.internal.opening import opening_lines
 from shoal.runtime.export.export import newest, peers_of
 from shoal.runtime.loop.resume_checks import trained_by
 from shoal.runtime.preparation.prepare import Prepared
+from shoal.runtime.preparation.pretraining.continuation import recipe_of
 from shoal.runtime.processes.log_reader import SIMULATED
 from shoal.runtime.processes.logs import last_session, read_events
 from shoal.runtime.processes.messages import Failure, failure
@@ -168,6 +169,7 @@ class Recorder:
             command=self._commands(status, failures, logs),
             pace_debt=pace_debts(logs),
             memory_above_plan=above_plan(self._prepared, peak_memory(logs)),
+            step_flops=_step_flops(self._prepared, self._progress.parameters),
         )
         with _reporting_write_errors(self._emit, folder.summary):
             summary.write(folder)
@@ -193,6 +195,19 @@ class Recorder:
             is_host=self._prepared.open and NetworkFolder(self._prepared.folder.root).is_host,
             expelled=any(expelled_text("") in each.text for each in failures),
         )
+
+
+def _step_flops(prepared: Prepared, parameters: int) -> float:
+    """The FLOPs of an average step of a model with so many `parameters`.
+
+    For a model that the scaling rules describe, they are the same on any device. A plan counts what the kernels
+    compute, which on a CPU includes the masked half of attention.
+    """
+    recipe = recipe_of(prepared.job)
+    if recipe is not None and recipe.shape.parameters == parameters:
+        return recipe.flops_per_step
+    costs = prepared.plan.costs
+    return prepared.job.batch.size * (costs.forward_flops + costs.backward_flops)
 
 
 def _first_machine(prepared: Prepared) -> list[str]:
