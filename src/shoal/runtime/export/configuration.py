@@ -27,9 +27,11 @@ _FLOAT = "__float__"
 def keep_spelling(job: Job, out: Path, config_class: Any) -> None:
     """Rewrite ``config.json`` as the pretrained model's file with the changed keys, if that means the same.
 
-    Programs built on transformers 4 would silently ignore the newer names of keys, such as that of ``rope_theta``.
+    Programs built on transformers 4 would silently ignore the newer names of keys, such as that of ``rope_theta``. A
+    model without a pretrained one gets that key in both spellings.
     """
     if job.model.pretrained is None:
+        edit_json(out / CONFIG, _with_rope_theta)
         return
 
     def meaning(settings: dict[str, Any]) -> dict[str, Any]:
@@ -48,6 +50,11 @@ def keep_spelling(job: Job, out: Path, config_class: Any) -> None:
         if meaning(candidate) == wanted:
             changed = candidate
     edit_json(out / CONFIG, lambda saved: changed or saved)
+
+
+def _with_rope_theta(settings: dict[str, Any]) -> dict[str, Any]:
+    theta = (settings.get("rope_parameters") or {}).get("rope_theta")
+    return settings if theta is None else settings | {"rope_theta": theta}
 
 
 def _decoded(table: dict[str, Any]) -> Any:

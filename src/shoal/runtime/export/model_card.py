@@ -94,6 +94,7 @@ class ModelCard:
             return (
                 "This is a base model that was pretrained from scratch with Shoal. It continues texts of up to"
                 f" {self.task.job.data.sequence:,} tokens, and follows no instructions. Load it with `transformers`."
+                " For llama.cpp, export it with `shoal export --gguf`, since its converter refuses new tokenizers."
             )
         if self.task.job.model.pretrained is None:
             return "This model was trained with Shoal."
