@@ -10,7 +10,9 @@ from typing import Any
 
 import pytest
 import tokenizers
+import torch
 import transformers
+from torch.utils.flop_counter import FlopCounterMode
 
 import llama_cpp
 import shoal as api
@@ -29,8 +31,8 @@ RUN = "runs/fish/1"
 WINDOW = 64
 SMALLEST = ("--size=50k", f"--set=data.sequence={WINDOW}", "--set=batch.size=4", "--threads=1")
 PROMPT = "Fish 7 swims"
-ENDING = " past the café 🐟."
-UNSEEN = "It's 12345.6 °C,\n\n  naïve 魚 🐠\tDON'T"
+ENDING = " past the café किताबें 🐟."
+UNSEEN = "It's 12345.6 °C,\n\n  naïve 魚 🐠 किताबें\tDON'T"
 
 
 @pytest.fixture(autouse=True)
@@ -54,6 +56,16 @@ def continuation(folder: str | Path, text: str, tokens: int) -> list[int]:
     return model.generate(**inputs, max_new_tokens=tokens)[0, inputs.input_ids.shape[1] :].tolist()
 
 
+def flops_of_window(model: Any) -> float:
+    """torch counts the matrix products. Causal attention has two further ones, with half of the scores each."""
+    ids = torch.zeros(1, WINDOW, dtype=torch.int64)
+    with FlopCounterMode(display=False) as counter:
+        model(ids, labels=ids).loss.backward()
+    config = model.config
+    attention = 2 * config.num_hidden_layers * config.num_attention_heads * config.head_dim * WINDOW**2
+    return counter.get_flop_counts()["Global"][torch.ops.aten.mm] + 3 * attention
+
+
 def test_a_new_model_continues_a_text_everywhere_and_becomes_a_chat_model(shoal: Shoal) -> None:
     llama_cpp.program("llama-completion")
     printed = succeeds(shoal, "pretrain", "fish.jsonl", *SMALLEST, "--steps=40")
@@ -67,6 +79,8 @@ def test_a_new_model_continues_a_text_everywhere_and_becomes_a_chat_model(shoal:
     succeeds(shoal, "export", RUN, "--out=base")
     model, tokenizer = loaded("base")
     assert (model.config.eos_token_id, model.config.max_position_embeddings) == (tokenizer.eos_token_id, WINDOW)
+    assert json.loads(Path("base/config.json").read_text())["rope_theta"] == model.config.rope_parameters["rope_theta"]
+    assert summary["flops"] == pytest.approx(40 * 4 * flops_of_window(model), rel=0.01)
     for source, name in ((RUN, "trained"), ("base", "model")):
         assert values(evaluated(shoal, source, "unseen.txt"), name) == plain_scores(model, tokenizer, [UNSEEN], WINDOW)
 

@@ -56,3 +56,9 @@ def test_the_sample_ends_with_the_budget_of_distinct_words(tmp_path: Path, monke
     monkeypatch.setattr(tokenizer_training, "DISTINCT_BYTES", 6)
     texts = [f"{word}\n{word}" for word in ("ab", "cd", "ef", "gh", "ij")]
     assert train_tokenizer(texts, 1000, tmp_path) == SMALLEST_VOCAB + 3
+
+
+def test_combining_marks_stay_with_their_letters(tmp_path: Path) -> None:
+    word = "किताबें"
+    train_tokenizer([f"{word}\n" * 20], 1000, tmp_path)
+    assert len(load_tokenizer(str(tmp_path), Path()).encode(word)) == 1

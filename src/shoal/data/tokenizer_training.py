@@ -23,9 +23,13 @@ DISTINCT_BYTES = 2_500_000
 """The most bytes in the sample's distinct words, each of which takes the library about 200 bytes of memory. Text
 without spaces reaches this long before `SAMPLE_BYTES`."""
 WORDS = (
-    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?[\p{L}\p{M}]+|\p{N}| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*"
+    r"|\s*[\r\n]+|\s+(?!\S)|\s+"
 )
-"""The pattern of the pieces within which tokens are merged. llama.cpp knows it as ``qwen2``."""
+"""The pattern of the pieces within which tokens are merged. It keeps combining marks, such as the vowels of Indic
+scripts, with their letters. llama.cpp knows it as ``qwen35``."""
+_ROUGH_WORDS = re.compile(r"[^\x00-@\[-`{-\x7f\s]+|[^\w\s]+")
+"""As `WORDS`, for counting. Python has no class of marks, so everything beyond ASCII is taken for a letter."""
 LONGEST_WORD = 32
 """The characters after which training cuts a word, since each merge reads every word that has its pair."""
 PIECE_CHARACTERS = 1 << 13
@@ -80,7 +84,7 @@ def _sample(texts: Iterable[str]) -> list[str]:
     known = set[str]()
     distinct_bytes = 0
     for count, piece in enumerate(pieces, 1):
-        words = {*re.findall(r"[^\W\d_]+|[^\w\s]+", piece)} - known
+        words = {*_ROUGH_WORDS.findall(piece)} - known
         known |= words
         distinct_bytes += len("".join(words).encode())
         if distinct_bytes >= DISTINCT_BYTES:

@@ -9,12 +9,13 @@ from typing import Any
 
 import gguf
 
-_WORDS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|%s| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+_WORDS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?%s+|%s| ?[^\s%s\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 _PRE_TOKENIZERS = {
     ("words",): "gpt-2",
     ("digits", "words"): "smollm",
-    (_WORDS % r"\p{N}{1,3}", "bytes"): "llama-bpe",
-    (_WORDS % r"\p{N}", "bytes"): "qwen2",
+    (_WORDS % (r"\p{L}", r"\p{N}{1,3}", r"\p{L}"), "bytes"): "llama-bpe",
+    (_WORDS % (r"\p{L}", r"\p{N}", r"\p{L}"), "bytes"): "qwen2",
+    (_WORDS % (r"[\p{L}\p{M}]", r"\p{N}", r"\p{L}\p{M}"), "bytes"): "qwen35",
 }
 """The steps of a byte-level pre-tokenizer → its name in llama.cpp."""
 _BYTE = re.compile(r"<0x[0-9A-F]{2}>")

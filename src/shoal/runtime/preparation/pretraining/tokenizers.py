@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from shoal.data.shards import Survey
-from shoal.data.tokenizer_training import train_tokenizer
+from shoal.data.tokenizer_training import WORDS, train_tokenizer
 from shoal.errors import UserError
 from shoal.utils.files import make_untracked
 
@@ -27,7 +27,7 @@ def trained_tokenizer(corpus: Survey, vocab: int, runs: Path) -> Path:
         UserError: the corpus cannot be read, or the folder cannot be written.
     """
     texts = list(corpus.sample(max(LEAST_BYTES, BYTES_PER_ENTRY * vocab)))
-    digest = hashlib.sha256()
+    digest = hashlib.sha256(WORDS.encode())
     for text in texts:
         digest.update(hashlib.sha256(text.encode(errors="replace")).digest())
     folder = runs / FOLDER / f"{vocab}-{digest.hexdigest()[:12]}"
