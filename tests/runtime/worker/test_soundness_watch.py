@@ -8,9 +8,10 @@ from collections.abc import Callable
 import pytest
 
 from shoal.core.state.soundness import Returns, Soundness, Verdict
+from shoal.data import Leases
 from shoal.job import Job
 from shoal.runtime.elastic.returning import _deciding
-from shoal.runtime.loop.divergence import Losses, SoundnessWatch
+from shoal.runtime.loop.divergence import Losses, SoundnessWatch, after_alarm
 
 
 def row(loss: float, *, failed: int = 0, scored: int) -> Losses:
@@ -42,6 +43,15 @@ def test_one_last_step_without_a_finite_loss_fails_unless_the_one_before_is_know
 ) -> None:
     watch = watch_after(make_job("run.steps=10"), [row(math.nan, failed=1, scored=scored)])
     assert watch.is_alarmed == has_failed
+
+
+@pytest.mark.parametrize(("done", "goes_back"), [(4, True), (16, False)])
+def test_finite_gradients_count_only_if_their_member_has_come_as_far(done: int, goes_back: bool) -> None:
+    verdicts = {
+        "a": Verdict(done=16, gradients="diverged", failing_since=13),
+        "b": Verdict(done=done, gradients="finite"),
+    }
+    assert (after_alarm(verdicts, Leases, is_elastic=True) is not None) == goes_back
 
 
 def test_only_an_order_takes_a_finished_model_back() -> None:

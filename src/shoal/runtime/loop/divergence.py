@@ -178,9 +178,9 @@ class SoundnessWatch:
         Raises:
             Diverged: the failure has recurred, or there is no time for another try.
         """
-        if self.is_failure_common:  # of members that have left since
+        if self.is_failure_common and not self.failed_steps:  # of members that have left since
             self.failure = None
-            self.is_failure_common = False
+        self.is_failure_common = False
         if self.failure is None:
             return
         if has_own_folder and self._folder is not None and self._failing_since is not None:
@@ -224,7 +224,7 @@ def prevailing(verdicts: Mapping[Peer, Verdict]) -> Soundness:
 
 def after_alarm(verdicts: Mapping[Peer, Verdict], used: Callable[[], Leases], *, is_elastic: bool) -> Soundness | None:
     """The `prevailing` history with a further return, if one is needed. In an elastic run, gradients that are not
-    finite need one only if they are those of most workers.
+    finite need one only if they are those of most workers that have come as far.
 
     Args:
         used: gives the samples that have been drawn.
@@ -232,7 +232,10 @@ def after_alarm(verdicts: Mapping[Peer, Verdict], used: Callable[[], Leases], *,
     history = prevailing(verdicts)
     current = [each for each in verdicts.values() if each.history.returns.targets == history.returns.targets]
     failing = [each for each in current if each.gradients in ("failing", "diverged")]
-    is_common = not is_elastic or 2 * len(failing) > sum(bool(each.gradients) for each in current)
+    first = min((each.done if each.failing_since is None else each.failing_since for each in failing), default=0)
+    is_common = not is_elastic or len(failing) > sum(
+        each.gradients == "finite" and each.done >= first for each in current
+    )
     has_failed = is_common and any(each.gradients == "diverged" for each in failing)
     if not history.is_alarmed and not has_failed:
         return None
