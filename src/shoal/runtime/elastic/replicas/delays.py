@@ -41,15 +41,21 @@ def with_delays(tuner: Tuner, paces: Mapping[Peer, Pace], *, done: int, seniorit
 def _findings(
     tuner: Tuner, present: Choice, paces: Mapping[Peer, Pace], seniority: Sequence[Peer]
 ) -> dict[Peer, Delay]:
-    """The delays that change. Work that all have is nobody's fault. A spare that lags is waited for in the end."""
+    """The delays that change. Work that all have is nobody's fault. A spare that lags is waited for in the end, and
+    so is a worker that lags because of its own work."""
     delays = tuner.delays
-    of_spares = [pace.step_s for peer, pace in paces.items() if not present.shares[peer]]
-    step_s = max([median(pace.step_s for pace in paces.values()), *of_spares])
+    common_s = min(pace.other_s for pace in paces.values())
+    usual_s = median(pace.step_s for pace in paces.values())
+    lagging = [
+        pace.step_s
+        for peer, pace in paces.items()
+        if not present.shares[peer] or pace.other_s - common_s >= pace.step_s - usual_s
+    ]
+    step_s = max([usual_s, *lagging])
     cost_s = step_s / (present.stride * present.progress)
     left_out = [peer for peer, delay in delays.items() if delay.seconds and peer not in present.shares]
     if cleared := [peer for peer in left_out if CHANGE_MARGIN * cost_s > delays[peer].cost_s]:
         return {peer: replace(delays[peer], seconds=0.0, is_cleared=True) for peer in cleared}
-    common_s = min(pace.other_s for pace in paces.values())
     expected_s = tuner.priced(present.shares, present.method).step_s + common_s
     late_s = step_s - expected_s
     if late_s <= tuner.dead_band / 2 * expected_s or len(present.shares) == 1:
