@@ -346,9 +346,7 @@ def _time(played: Played) -> Iterator[str]:
     for member in together(played):
         launch = played.finishers[member]
         returns_at = schedule.returns_at(member) or 0.0
-        own_step_s = schedule.step_s / schedule.speeds[member]  # one that wakes may have begun a step alone
-        if schedule.slow is not None and member == schedule.slow.member:
-            own_step_s += schedule.slow.step_s
+        own_step_s = schedule.own_step_s(member)  # one that wakes may have begun a step alone
         if any(at > returns_at and _is_earlier_evaluation(report, schedule) for at, report in launch.reports):
             own_step_s *= 1 + EVALUATION_STEPS
         due = max(bound_s, returns_at + own_step_s + 2 * DETECTION_S) + transfers_s

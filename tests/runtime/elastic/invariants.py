@@ -116,8 +116,7 @@ def _repeated_work(played: Played, generation: int) -> Iterator[str]:
     for launch, own in steps:
         peers = {at: _peers_at(launch, at) for at, _ in own}
         for other, others in steps:
-            slowest = min(schedule.speeds[launch.member], schedule.speeds[other.member])
-            meeting_s = DETECTION_S + MEETING_STEPS * schedule.step_s / slowest
+            meeting_s = DETECTION_S + MEETING_STEPS * max(map(schedule.own_step_s, (launch.member, other.member)))
             for at, step in own:
                 is_apart = other.member not in peers[at]
                 is_done = is_apart and any(done >= step and then < at - meeting_s for then, done in others)
@@ -160,10 +159,9 @@ def _ending_s(played: Played) -> float:
     streamed deltas, a member that has just become slow may be two periods behind."""
     schedule = played.schedule
     saving_s = 0.0 if schedule.layout == TIMING else len(schedule.speeds) * materials.transfer_s(schedule)
-    steps_s = MEETING_STEPS * schedule.step_s / min(schedule.speeds.values())
+    steps_s = MEETING_STEPS * max(map(schedule.own_step_s, schedule.speeds))
     if (slow := schedule.slow) is not None:
-        own_s = schedule.step_s / schedule.speeds[slow.member] + slow.step_s
-        steps_s = max(steps_s, (MEETING_STEPS + 2 * (schedule.period or 0)) * own_s)
+        steps_s = max(steps_s, (MEETING_STEPS + 2 * (schedule.period or 0)) * schedule.own_step_s(slow.member))
     return schedule.redial_s + NOTICE_S + steps_s + saving_s
 
 
@@ -342,7 +340,8 @@ def _settled_roles(played: Played) -> Iterator[str]:
     steady_at = max([steady_at, *(event.at for event in played.events_of("returned"))])
     later = [event.at for event in played.events_of("roles") if steady_at < event.at < schedule.ended_at]
     is_restless = schedule.layout == TIMING and any(at > schedule.ended_at - QUIET_S for at in later)
-    if is_restless or len(later) > EPOCHS_PER_MEMBER * len(schedule.speeds):
+    causes = len(schedule.speeds) + (schedule.slow is not None)  # slowness is noticed long after it has begun
+    if is_restless or len(later) > EPOCHS_PER_MEMBER * causes:
         yield f"roles: {len(later)} epochs begin after the last event, the last at {later[-1]:.0f} s"
 
 

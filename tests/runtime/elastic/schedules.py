@@ -215,6 +215,11 @@ class Schedule:
     def of(self, member: str, *kinds: Kind) -> list[Event]:
         return [event for event in self.events if member in event.members and event.kind in kinds]
 
+    def own_step_s(self, member: str) -> float:
+        """The time of a step that it takes alone, at its slowest."""
+        is_slow = self.slow is not None and self.slow.member == member
+        return self.step_s / self.speeds[member] + (self.slow.step_s if is_slow else 0.0)
+
     def arrival(self, member: str) -> float:
         return next((event.at for event in self.of(member, "join")), 0.0)
 
