@@ -134,9 +134,13 @@ def _true_ending(played: Played) -> Iterator[str]:
         if anchor.ended > schedule.ended_at + _ending_s(played):
             yield f"end: {schedule.anchor} runs until {anchor.ended:.0f} s"
         return
+    meetings = [event for event in played.events_of("roles") if event.at <= host.ended]
+    bypassed = meetings[-1].fields["bypassed"] if meetings else ()  # their links have stalled
     for launch in played.launches:
         if launch.member in host.outcome.unreached:
-            if _were_connected(played, host, launch, schedule.ended_at - _ending_s(played), host.ended):
+            if launch.member not in bypassed and _were_connected(
+                played, host, launch, schedule.ended_at - _ending_s(played), host.ended
+            ):
                 yield f"end: {launch.member} is said not to answer"
         elif _has_joined_the_unreached(played, launch.member):
             continue

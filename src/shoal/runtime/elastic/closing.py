@@ -155,6 +155,11 @@ class RunEnding:
         scope = f", {except_for(unreached)}" if unreached else " for all members"
         self._member.note(f"{host} has ended the run{scope}", step)
 
+    def end_unasked(self, host: Peer) -> None:
+        """Record and announce that `host` has ended the run at a meeting that has bypassed this member."""
+        self._history.record_ending(host, ())
+        self._member.note(f"{host} has ended the run")
+
     def wishes_to_end(self) -> bool:
         """Whether this member's user has asked to end the run. The caller must put the answer into its report."""
         self._has_reported_ending = self._run_options.ends_run()

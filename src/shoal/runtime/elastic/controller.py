@@ -153,6 +153,7 @@ class Controller[HeldT, OrderT](Membership):
                 await layout.move(last, reports, decision, decider)
             else:
                 await meeting.confirm_ending(decision.ended_by)
+            await self._member.notices.end_run(decision.ended_by)
             self._ending.end_for_all(decision.ended_by, reports, decision.step)
             return Idle(is_over=True)
         self._paths.note_slow_paths(reports, decision.step)
@@ -266,6 +267,9 @@ class Controller[HeldT, OrderT](Membership):
         """Show the others' progress until their epoch ends. Returns whether the run goes on."""
         while True:
             notice = await self._member.notices.next(self._poll)
+            if notice.ends:
+                self._ending.end_unasked(self._member.notices.leader)
+                return False
             if notice.clock is not None and not notice.over:
                 await self._clock.regroup(notice.clock)
             if notice.report is not None:

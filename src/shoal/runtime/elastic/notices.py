@@ -8,7 +8,7 @@ from typing import Any
 
 from shoal.core.decisions import pack_object, unpack_object
 from shoal.core.world import Message, Peer, Tag, Task, World
-from shoal.errors import BadMessage, Late
+from shoal.errors import BadMessage, Late, PeerLost
 from shoal.runtime.loop.reporting import Kind, Report
 from shoal.utils.step_timer import StepTimer
 
@@ -25,7 +25,8 @@ SHOWN: tuple[Kind, ...] = ("step", "eval", "sample", "serving")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaderNotice:
     """A message from the leader to the members without steps. It has a `report` to show, a checkpoint to `save`, the
-    `best` step to share, or the `step` and `clock` at which the epoch has ended, perhaps because the run is `over`."""
+    `best` step to share, or the `step` and `clock` at which the epoch has ended, perhaps because the run is `over`.
+    A host that `ends` the run tells the members that its last meeting has bypassed."""
 
     report: Report | None = None
     save: int | None = None
@@ -33,6 +34,7 @@ class LeaderNotice:
     step: int | None = None
     clock: int | None = None
     over: bool = False
+    ends: bool = False
 
 
 class Notices:
@@ -70,9 +72,22 @@ class Notices:
             fields["left_s"] = self._timer.left_s(fields["step"], steps)
         self.tell(kind=report.kind, fields=fields)
 
+    @property
+    def leader(self) -> Peer:
+        return self._leader
+
     async def end(self, clock: int, step: int, *, over: bool) -> None:
         """Tell the followers that the epoch has ended at `clock`, and wait until all notices are sent."""
         self.tell(clock=clock, step=step, over=over)
+        await self._flush()
+
+    async def end_run(self, host: Peer) -> None:
+        """As the `host` that has ended the run, tell the bypassed members, which were not at its meeting."""
+        self.begin(host, self._world.members.bypassed)
+        self.tell(ends=True)
+        await self._flush()
+
+    async def _flush(self) -> None:
         for task in self._sends:
             await task
 
@@ -86,7 +101,9 @@ class Notices:
             report = Report.unchecked(kind, notice["fields"]) if kind in SHOWN else None
         except (LookupError, TypeError, ValueError) as error:
             raise BadMessage(self._leader, 0, f"{NOTICE}: not readable") from error
-        return LeaderNotice(report=report, save=save, best=best, step=step, clock=end, over=bool(notice.get("over")))
+        over = bool(notice.get("over"))
+        ends = bool(notice.get("ends"))
+        return LeaderNotice(report=report, save=save, best=best, step=step, clock=end, over=over, ends=ends)
 
     async def _receive(self, poll: Callable[[], None]) -> dict[str, Any]:
         """The leader's next notice. Reports may be hours apart; the roster detects a leader that has failed."""
@@ -101,9 +118,17 @@ class Notices:
                     raise Late(self._leader, 0, f"has sent no progress for {NOTICE_S / 3600:g} hours") from None
 
     async def _message(self, tag: Tag) -> Message:
-        if self._count > 1 or self._world.me not in self._members.bypassed:
-            return await self._world.recv(tag, source=self._leader, within=POLL_S)
-        message = await self._world.recv_any(NOTICE, match=lambda message: message.tag == tag, within=POLL_S)
+        world = self._world
+        bypassed = self._members.bypassed
+        if self._count > 1 or world.me not in bypassed:
+            return await world.recv(tag, source=self._leader, within=POLL_S)
+        senders = {*self._members.peers} - {*bypassed}
+        try:
+            message = await world.recv_any(NOTICE, match=lambda message: message.tag == tag, within=POLL_S)
+        except Late:
+            if senders.isdisjoint(world.present):
+                raise PeerLost(min(senders), 0, "has left without a notice") from None
+            raise
         self._leader = message.source
         return message
 
