@@ -25,7 +25,8 @@ QUIET_S = 45.0
 is then measured for `QUIET_S`."""
 DOUBLING_S = 50.0
 """With shards, the origins begin alone. The others get snapshots in rounds of this length, each of which doubles the
-members that have the model. The rounds begin anew when the sides of a partition are merged."""
+members that have the model. The rounds begin anew when the sides of a partition are merged, and when the host, which
+has the corpus, is back."""
 
 
 def draw(seed: int) -> Schedule:
@@ -54,7 +55,8 @@ def draw(seed: int) -> Schedule:
     steady_at = max((event.until for event in schedule.events), default=0.0)
     settling_s = SETTLING_S if schedule.events or schedule.has_shards else FIRST_EVENT_S
     if schedule.has_shards:
-        doubling_since = max((event.until for event in schedule.of_kind("partition")), default=0.0)
+        setbacks = *schedule.of_kind("partition"), *schedule.of(schedule.host, "relaunch", "sleep")
+        doubling_since = max((event.until for event in setbacks), default=0.0)
         settling_s = max(settling_s, doubling_since + DOUBLING_S * math.ceil(math.log2(len(members))) - steady_at)
     if schedule.of_kind(*SLOW):
         settling_s += NOTICING_S
