@@ -195,12 +195,14 @@ def _distance(one: materials.Weights, other: materials.Weights) -> float:
 
 
 def _finished_apart(played: Played, one: str, other: str) -> bool:
-    """Whether they are on two sides of a partitioned pool that each hold the model, and finish before it heals."""
+    """Whether they are on two sides of a partitioned pool that each hold the model and take the last step, one of
+    them before it heals."""
     cuts = [cut for cut in played.schedule.events if cut.kind == "partition" and played.schedule.layout == "pool"]
     last_steps = _last_steps(played)
     for cut in cuts:
-        sides = {member in cut.members for member, at in last_steps.items() if cut.at < at < cut.until + CONNECTING_S}
-        if len(sides) == 2 and (one in cut.members) != (other in cut.members):
+        sides = {member in cut.members for member, at in last_steps.items() if cut.at < at}
+        is_in_time = min(last_steps.values(), default=math.inf) < cut.until + CONNECTING_S
+        if len(sides) == 2 and is_in_time and (one in cut.members) != (other in cut.members):
             return True
     return False
 

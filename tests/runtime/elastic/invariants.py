@@ -58,8 +58,9 @@ def says_it_is_apart(launch: Launch) -> bool:
 
 
 def _admitted_differences(played: Played) -> Iterator[str]:
-    """Of two members that finish with different models, one says so."""
+    """Of two members that finish with different models, one says so. A latecomer only copies one of those."""
     silent = [member for member, launch in played.finishers.items() if not says_it_is_apart(launch)]
+    silent = [member for member in silent if member != played.schedule.latecomer]
     for one, other in combinations(silent, 2):
         if not _are_equal(played.exports[one], played.exports[other]):
             yield f"result: neither {one} nor {other} says that their models differ"
