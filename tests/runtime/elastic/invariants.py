@@ -21,7 +21,7 @@ MEETING_STEPS = 2.5
 NOTICE_S = HICCUP_S + 2 * DETECTION_S
 """By then the members have agreed on what a cut means."""
 LEAST_PROGRESS = 0.5
-"""The share of a single process's fall in loss that a group with a faulty minority must reach."""
+"""The share of a single process's fall in loss that a group with a faulty minority must reach at the same rate."""
 LEAST_PACE = 0.75
 """A large group's share of the speeds of all its members but one. Whole samples do not divide as their speeds do."""
 EPOCHS_PER_MEMBER = 2
@@ -191,7 +191,8 @@ def _bounded_weights(played: Played) -> Iterator[str]:
     until = sound_until(played)
     if schedule.spike is not None and not anchor.has_finished:  # it may have stopped in the spike
         until = min(until, schedule.spike.step)
-    highest_final = untrained - LEAST_PROGRESS * (untrained - materials.alone(schedule).loss)
+    rate = min((event.fields["rate"] for event in played.events_of("returned")), default=1.0)
+    highest_final = untrained - rate * LEAST_PROGRESS * (untrained - materials.alone(schedule).loss)
     for step, loss in anchor.held_out_losses.items():
         if 0 < step <= until and not loss <= (highest_final if step == schedule.steps else untrained):
             yield f"bounds: the held-out loss is {loss:.4f} at step {step}, and {untrained:.4f} untrained"
