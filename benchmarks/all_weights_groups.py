@@ -11,7 +11,8 @@ default rate of `shoal finetune`. Its group needs 12 GB of memory.
 
 The miniature stands in for 560 M parameters with steps of 2^20 tokens: a device takes its card's time for such a step,
 and uplinks of 20 Mbit/s are scaled by the ratio of the two models. All of that runs `FASTER` than life, because
-heartbeats do not shrink with the model.
+heartbeats do not shrink with the model. Muon's matrix products take no time: they are 0.4 % of the large model's step,
+but 7 % of the miniature's, and every member repeats them.
 
 The *cost* of a group is the factor by which one machine would need fewer steps for the same loss. Its worth is its
 speed-up over the first card, divided by that.
@@ -26,6 +27,7 @@ import json
 import sysconfig
 import tempfile
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -40,6 +42,7 @@ PARAMETERS = {"gpt": 102_060, "pretrain": 100_000, "distilgpt2": 81_912_576}
 REFERENCE_GFLOPS = 1.0
 """The speed of the machine that trains alone. A card's speed follows from that machine's time."""
 HALVINGS = 2
+FREE_MUON = "import shoal.optim.muon as muon; del muon.matrix_flops"
 PACKAGES = ("asyncio", "email", "idlelib", "logging", "multiprocessing", "unittest", "xml")
 SETTINGS = ("run.precision=float32", "run.threads=1", "run.sample=0", "run.eval_every=1000000")
 FINE_TUNING = ("model.adapt.name=none", "optimizer.lr=0.003", "batch.size=16", "run.steps=96", "run.eval_batches=32")
@@ -102,12 +105,13 @@ def race(folder: Path, parameters: int, groups: Sequence[str], seed: int) -> lis
     """Print the worths of `groups`. Returns the names of all runs."""
     settings = as_flags([*SETTINGS, f"run.seed={seed}"])
     one = cluster_text([REFERENCE_GFLOPS], parameters)
-    *_, alone = simulated(folder, "alone", one, *settings)
+    simulate = partial(simulated, prelude=FREE_MUON)
+    *_, alone = simulate(folder, "alone", one, *settings)
     steps = alone["step"]
     shorter = {f"alone-{steps >> halvings}": steps >> halvings for halvings in range(1, HALVINGS + 1)}
     losses = [alone["held_out_loss"]]
     for name, count in shorter.items():
-        *_, summary = simulated(folder, name, one, "--steps", str(count), *settings)
+        *_, summary = simulate(folder, name, one, "--steps", str(count), *settings)
         losses.append(summary["held_out_loss"])
     print(f"one machine, with {steps} steps and ever half of them:", ", ".join(f"{loss:.3f}" for loss in losses))
     print(f"{'group':24}{'speed-up':>9}{'loss':>8}{'cost':>7}{'worth':>7}{'summary':>9}")
@@ -115,7 +119,7 @@ def race(folder: Path, parameters: int, groups: Sequence[str], seed: int) -> lis
     for group in groups:
         times = [steps * STEP_S[card] / FASTER for card in cards_of(group)]
         cluster = cluster_text([REFERENCE_GFLOPS * alone["seconds"] / seconds for seconds in times], parameters)
-        *_, summary = simulated(folder, group, cluster, "--open", *settings)
+        *_, summary = simulate(folder, group, cluster, "--open", *settings)
         speed_up = times[0] / summary["seconds"]
         cost = 2 ** float(np.interp(summary["held_out_loss"], losses, range(len(losses)), right=np.inf))
         figures = f"{speed_up:9.2f}{summary['held_out_loss']:8.3f}{cost:7.2f}{speed_up / cost:7.2f}"

@@ -152,13 +152,13 @@ def cluster_text(stand_in: StandIn, gflops: Sequence[float], *, least_pass: str 
     return "\n".join(lines) + "\n"
 
 
-def simulated(folder: Path, name: str, cluster: str, *words: str) -> list[dict[str, Any]]:
+def simulated(folder: Path, name: str, cluster: str, *words: str, prelude: str = "") -> list[dict[str, Any]]:
     """The reports of a run, which end with its summary. A run that `folder` has is not repeated."""
     reports = folder / f"{name}.json"
     if not reports.exists():
         (folder / f"{name}-cluster.toml").write_text(cluster)
         places = ("--cluster", f"{name}-cluster.toml", "--runs", name)
-        reports.write_text(shoal(folder, "simulate", "hosted.toml", *places, "--json", *words))
+        reports.write_text(shoal(folder, "simulate", "hosted.toml", *places, "--json", *words, prelude=prelude))
     return [json.loads(line) for line in reports.read_text().splitlines()]
 
 

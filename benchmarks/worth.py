@@ -129,8 +129,10 @@ DROP_TIMES = (0, 1 / 64, 1 / 16, 1 / 8, 1 / 4)
 """As shares of one machine's time. A later drop leaves more of the friend's work."""
 
 
-def shoal(folder: Path, *words: str) -> str:
-    argv = [sys.executable, "-m", "shoal", *words]
+def shoal(folder: Path, *words: str, prelude: str = "") -> str:
+    """The output of a command. The code in `prelude` runs before it, in the same process."""
+    program = ("-c", f"{prelude}\nfrom shoal.cli.main import main\nmain()") if prelude else ("-m", "shoal")
+    argv = [sys.executable, *program, *words]
     done = subprocess.run(argv, cwd=folder, capture_output=True, text=True, check=False)
     if done.returncode:
         sys.exit(f"shoal {words[0]} failed: {done.stderr.strip()[-400:]}")
