@@ -7,6 +7,7 @@ from itertools import pairwise
 
 from runtime.elastic import materials
 from runtime.elastic.playing import Launch, Played
+from runtime.elastic.schedules import TIMING
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.replicas.lost_steps import DISCARDED, GOES_BACK
 from shoal.runtime.loop.divergence import FAILED_ALONE
@@ -27,11 +28,12 @@ def _says(launch: Launch, text: str, since: float, until: float) -> bool:
 
 def _announced_setbacks(played: Played, launch: Launch) -> Iterator[str]:
     """A member that has shown a step, in any of its processes, takes an earlier one only after a note. A return to a
-    checkpoint takes the steps before it back."""
+    checkpoint takes the steps before it back. In a timing simulation, no folder outlasts a process."""
     member = launch.member
+    launches = [launch] if played.schedule.layout == TIMING else played.launches
     shown = [
         (report.fields["step"], at)
-        for each in played.launches
+        for each in launches
         for at, report in each.reports
         if each.member == member and report.kind == "step"
     ]
