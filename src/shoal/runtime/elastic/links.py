@@ -39,7 +39,9 @@ LONG_ENOUGH_ROUND_TRIPS = 6
 """The least duration in round trips, a few of which pass in slow start on any new connection, whatever its
 bandwidth."""
 NOISE = 1.1
-"""A link that has slowed by more than this factor may have carried the last epoch's traffic too. It is timed twice."""
+MOST_SHARING = 4.0
+"""A link that has slowed by a factor between these may only have carried the last epoch's traffic too. It is timed
+twice."""
 SMALL_GROUP = 5
 PARTNERS = 2
 """Up to `SMALL_GROUP` members measure all their links. More measure those to so many successors each."""
@@ -132,7 +134,7 @@ class LinkMeter:
         await self._burst(to, 1)  # waits until the receiver has begun this round
         timed = partial(_timed_link, partial(self._burst, to), sizes)
         link = await timed()
-        if small_sizes and self.links()[to].bandwidth_bytes_per_s > NOISE * link.bandwidth_bytes_per_s:
+        if small_sizes and NOISE < self.links()[to].bandwidth_bytes_per_s / link.bandwidth_bytes_per_s < MOST_SHARING:
             link = max(link, await timed(), key=lambda each: each.bandwidth_bytes_per_s)
         await self._world.send(to, self._tag(BURST), Payload((), 0))
         return link
