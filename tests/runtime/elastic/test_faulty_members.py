@@ -228,9 +228,9 @@ def test_a_faulty_host_gets_the_final_model_and_trains_again_if_it_is_restarted(
     members.check_exports((A, B, C))
 
 
-@pytest.mark.parametrize(("first_step", "is_lasting"), [(0, True), (1, True), (1, False)])
+@pytest.mark.parametrize(("first_step", "is_lasting", "steps"), [(0, True, 12), (1, True, 24), (1, False, 24)])
 def test_a_member_whose_gradient_is_not_finite_takes_the_others_model_and_ends_if_that_recurs(
-    make_job, monkeypatch, first_step, is_lasting
+    make_job, monkeypatch, first_step, is_lasting, steps
 ):
     """One that has never had a finite gradient ends at once."""
     reports = []
@@ -245,12 +245,12 @@ def test_a_member_whose_gradient_is_not_finite_takes_the_others_model_and_ends_i
 
     update = Adaptive.update
     monkeypatch.setattr(Adaptive, "update", updating)
-    job = make_job(*RUN, "run.max_bad_steps=3")
+    job = make_job(*RUN, f"run.steps={steps}", "run.max_bad_steps=3")
     simulation = Simulation(homes(3, FAST), open=True, threads=1, peer_deadline=0.5, wait_deadline=20.0)
     ends = simulation.run(lambda world: work(world, job, plan_of(job), tell=reports.append), return_exceptions=True)
     assert retries() == first_step
     assert isinstance(ends[C], Diverged) if is_lasting else ends[C].digest == ends[A].digest
-    assert ends[A].step == job.run.steps and ends[A].digest == ends[B].digest
+    assert ends[A].step == steps and ends[A].digest == ends[B].digest
     assert ends[A].eval_loss < loss_of(train(make_job(*RUN, "run.steps=6"), homes(1, FAST)))
 
 

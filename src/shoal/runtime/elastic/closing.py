@@ -155,7 +155,7 @@ class RunEnding:
         scope = f", {except_for(unreached)}" if unreached else " for all members"
         self._member.note(f"{host} has ended the run{scope}", step)
 
-    def end_unasked(self, host: Peer) -> None:
+    def end_while_bypassed(self, host: Peer) -> None:
         """Record and announce that `host` has ended the run at a meeting that has bypassed this member."""
         self._history.record_ending(host, ())
         self._member.note(f"{host} has ended the run")

@@ -268,7 +268,7 @@ class Controller[HeldT, OrderT](Membership):
         while True:
             notice = await self._member.notices.next(self._poll)
             if notice.ends:
-                self._ending.end_unasked(self._member.notices.leader)
+                self._ending.end_while_bypassed(self._member.notices.leader)
                 return False
             if notice.clock is not None and not notice.over:
                 await self._clock.regroup(notice.clock)

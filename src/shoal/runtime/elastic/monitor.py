@@ -47,7 +47,7 @@ SHORTEST_MEASUREMENT_S = 1.0
 
 SPEED_GAIN = 1.1
 """The least speed-up for which new speeds justify an epoch."""
-LONG_SHARE = 0.25
+OTHER_WORK_SHARE = 0.25
 """A member's work besides its passes and its update is long if it takes this share of a step."""
 PAYBACK = 1.5
 """The remaining steps must save this multiple of `EpochForecast.move_s`."""
@@ -294,7 +294,7 @@ class Monitor:
         pace = meter.pace
         me = self._world.me
         assumed = [pace] if me in self._workers[:2] else []
-        if pace.other_s > LONG_SHARE * forecast.step_s:
+        if pace.other_s > OTHER_WORK_SHARE * forecast.step_s:
             assumed.append(Pace(pace.step_s))
         if any(forecast.changes_at(dict.fromkeys(self._workers, each) | {me: pace}, done) for each in assumed):
             self.renew(f"steps take {pace.step_s:.3g} s, so other members should train")

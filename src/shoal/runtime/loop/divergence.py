@@ -232,10 +232,9 @@ def after_alarm(verdicts: Mapping[Peer, Verdict], used: Callable[[], Leases], *,
     history = prevailing(verdicts)
     current = [each for each in verdicts.values() if each.history.returns.targets == history.returns.targets]
     failing = [each for each in current if each.gradients in ("failing", "diverged")]
-    first = min((each.done if each.failing_since is None else each.failing_since for each in failing), default=0)
-    is_common = not is_elastic or len(failing) > sum(
-        each.gradients == "finite" and each.done >= first for each in current
-    )
+    onset = min((each.done if each.failing_since is None else each.failing_since for each in failing), default=0)
+    finite = [each for each in current if each.gradients == "finite" and each.done >= onset]
+    is_common = not is_elastic or len(failing) > len(finite)
     has_failed = is_common and any(each.gradients == "diverged" for each in failing)
     if not history.is_alarmed and not has_failed:
         return None
