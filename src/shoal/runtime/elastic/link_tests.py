@@ -20,6 +20,8 @@ LONG_PING_S = 0.4
 """The duration of a burst that tests for a faster link. A shorter one would be lost in the jitter."""
 CHANGED = 2.0
 """A link has changed if a burst's time differs from the expected one by this factor."""
+PATH_CHANGED = 3.0
+"""That factor for a slow path. It was timed beside the rounds that had queued up on it, perhaps at half its speed."""
 LATE = 1.1
 RECENT = 4
 LATE_STEPS = 3
@@ -140,9 +142,10 @@ class LinkTests:
         self._tested += 1
         self._suspects.discard(peer)
 
-    async def is_faster(self, peer: Peer) -> bool:
+    async def is_faster(self, peer: Peer, *, is_slow_path: bool) -> bool:
         """Whether either direction of the link to `peer` is clearly faster than it was."""
         ping = partial(self._pings.round_trip_s, peer, within=self.echo_s(peer) + CHANGED * LONG_PING_S)
+        factor = PATH_CHANGED if is_slow_path else CHANGED
         with suppress(Late, PeerLost):
             empty_s = min(await ping(0), self.echo_s(peer))  # one that was held up would make any burst seem quick
             for is_inbound, (_, bandwidth) in enumerate((self.near[peer], self.inbound[peer])):
@@ -150,7 +153,7 @@ class LinkTests:
                 if nbytes / bandwidth < PING_S:
                     continue
                 seconds = await (ping(0, reply_bytes=nbytes) if is_inbound else ping(nbytes))
-                if CHANGED * (seconds - empty_s) < nbytes / bandwidth:
+                if factor * (seconds - empty_s) < nbytes / bandwidth:
                     return True
         return False
 

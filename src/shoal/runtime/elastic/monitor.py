@@ -422,7 +422,7 @@ class Monitor:
             turn = int(self._tested_at) + sum(peer < self._world.me for peer in peers)
             peers = [peers[turn % len(peers)]]
         for peer in dict.fromkeys([*self._behind_slow_paths, *peers]):
-            if await self._tests.is_faster(peer):
+            if await self._tests.is_faster(peer, is_slow_path=peer in self._behind_slow_paths):
                 self._measure_again(f"the link to {peer} is faster than it was")
                 return
 
