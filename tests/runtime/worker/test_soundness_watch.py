@@ -37,6 +37,14 @@ def test_a_spike_at_half_of_the_members_raises_no_alarm_but_leaves_the_model_in_
     assert not watch.history.spike and watch.history.sound == 5
 
 
+@pytest.mark.parametrize(("members", "is_alarmed"), [(2, False), (4, True)])
+def test_a_run_does_not_end_with_a_spike_at_half_of_the_members_unless_that_is_one(
+    make_job: Callable[..., Job], members: int, is_alarmed: bool
+) -> None:
+    halves = [row(1.0, scored=1), row(50.0, scored=1)] * (members // 2)
+    assert watch_after(make_job("run.steps=20"), [row(1.0, scored=10)], halves).is_alarmed == is_alarmed
+
+
 @pytest.mark.parametrize(("scored", "has_failed"), [(1, True), (10, False)])
 def test_one_last_step_without_a_finite_loss_fails_unless_the_one_before_is_known(
     make_job: Callable[..., Job], scored: int, has_failed: bool

@@ -150,7 +150,8 @@ class SoundnessWatch:
         )
         is_last = done >= job.run.steps
         before = self.history.with_start(total.first_loss, total.first_weight)
-        self.history = before.after(done, median_low(losses), limit, is_last=is_last)
+        breaks_tie = is_last and len(losses) > 2  # no later step can, and the higher half is more than one member
+        self.history = before.after(done, (median_high if breaks_tie else median_low)(losses), limit, is_last=is_last)
         if before.after(done, median_high(losses), limit, is_last=is_last).spike:  # a joiner may have older weights
             self.history = replace(self.history, sound=before.sound)
         if median_low(row.is_failing for row in active):
