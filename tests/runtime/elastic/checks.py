@@ -330,9 +330,16 @@ def allowed_s(schedule: Schedule) -> tuple[float, str]:
     for member, speed in schedule.speeds.items():
         if schedule.stays(member) and (schedule.slow is None or member != schedule.slow.member):
             ready_at = schedule.ready_at(member) + (weights_s if schedule.arrival(member) else 0.0)
-            ready_at += slow_members.allowance_s(schedule)
+            ready_at += slow_members.allowance_s(schedule) + _lapses_s(schedule)
             bounds.append((ready_at + SLOWDOWN * spikes.lengthening(schedule) * alone.seconds / speed, member))
     return min(bounds)
+
+
+def _lapses_s(schedule: Schedule) -> float:
+    """Replicas with a named algorithm cannot leave out a member that keeps failing. Each lapse may undo a step."""
+    if schedule.layout == "pool" or schedule.method == ADAPTIVE:
+        return 0.0
+    return schedule.step_s * sum(event.count for event in schedule.of_kind("lapses"))
 
 
 def _time(played: Played) -> Iterator[str]:

@@ -21,7 +21,8 @@ REVISIONS_FROM = 130_000
 SHARE = 0.4
 ANNOUNCING_STEPS = 4
 """Nothing happens to the host for so many of its steps after its order, in which the anchor hears of it. Nor is a
-member exiled before then, since it would train to the first end."""
+member exiled before then, since it would train to the first end. Over a slow path the order may still be on its way
+when the host ends the run."""
 
 
 def with_revision(schedule: Schedule) -> Schedule:
@@ -32,7 +33,8 @@ def with_revision(schedule: Schedule) -> Schedule:
     undisturbed_s = min((event.at for event in schedule.of(schedule.host, *AWAY, *GONE)), default=schedule.ended_at)
     undisturbed_s = min([undisturbed_s, *(event.at for event in schedule.of_kind("exile"))])
     latest = min(0.5 * earliest_end(schedule), undisturbed_s - ANNOUNCING_STEPS * schedule.host_step_s)
-    if latest <= 0 or schedule.has_weak_host:
+    may_end_unheard = schedule.of(schedule.host, "slow path") and schedule.of_kind("shoal end")
+    if latest <= 0 or schedule.has_weak_host or may_end_unheard:
         return schedule
     kind = random.choice(("later end", "earlier end", "time"))
     departures = [event.at for event in schedule.of_kind(*AWAY, *GONE) if event.at < latest]
