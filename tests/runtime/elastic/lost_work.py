@@ -7,6 +7,7 @@ from itertools import pairwise
 
 from runtime.elastic import materials
 from runtime.elastic.playing import Launch, Played
+from runtime.elastic.schedules import DETECTION_S
 from runtime.elastic.schedules import TIMING
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.replicas.lost_steps import DISCARDED, GOES_BACK
@@ -48,6 +49,11 @@ def _announced_setbacks(played: Played, launch: Launch) -> Iterator[str]:
             return
 
 
+def _has_just_woken(played: Played, member: str, at: float) -> bool:
+    """If so, it may complete a meeting with reports from before its sleep."""
+    return any(sleep.until <= at <= sleep.until + DETECTION_S for sleep in played.schedule.of(member, "sleep"))
+
+
 def _announced_discards(played: Played, launch: Launch) -> Iterator[str]:
     """If a member reports a model that no longer descends from steps which it has reported, both sides have said so."""
     member = launch.member
@@ -55,6 +61,7 @@ def _announced_discards(played: Played, launch: Launch) -> Iterator[str]:
         (event.at, event.fields["reports"][member]["held"])
         for event in played.events_of("roles")
         if member in event.fields["reports"] and launch.began <= event.at <= launch.ended
+        if event.peer == member or not _has_just_woken(played, event.peer, event.at)
     ]
     meetings = [(at, held.get("refused") or held) for at, held in states]
     for (_, before), (at, after) in pairwise(meetings):
