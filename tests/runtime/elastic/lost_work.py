@@ -7,8 +7,7 @@ from itertools import pairwise
 
 from runtime.elastic import materials
 from runtime.elastic.playing import Launch, Played
-from runtime.elastic.schedules import DETECTION_S
-from runtime.elastic.schedules import TIMING
+from runtime.elastic.schedules import DETECTION_S, TIMING
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.replicas.lost_steps import DISCARDED, GOES_BACK
 from shoal.runtime.loop.divergence import FAILED_ALONE
