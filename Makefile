@@ -164,7 +164,8 @@ docs: $(READY) ## regenerate the reference and the generated parts of the guides
 	@$(BIN)/python docs/reference/generate.py
 	@SHOAL_WRITE_DOCS=1 $(BIN)/python -m pytest -n 0 -m 'not gpu' tests/cli/test_feature_matrix.py \
 		tests/house/test_snippets.py::test_the_example_plan_is_current \
-		tests/gpu/test_typical_plans.py::test_the_guide_has_the_plans
+		tests/gpu/test_typical_plans.py::test_the_guide_has_the_plans \
+		tests/gpu/test_typical_plans.py::test_the_guide_has_the_plans_of_pretraining
 
 site: $(ZENSICAL)/.ready ## build the manual as a site with search; fails on a broken link
 	@PYTHONPATH=$(abspath $(ZENSICAL)) $(BIN)/python docs/site/build.py
