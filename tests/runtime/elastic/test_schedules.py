@@ -73,7 +73,7 @@ IN_BOTH_LAYOUTS = {
 SLOW_SEEDS = (
     *range(300),
     *(30079, 30087, 130075, 130103, 130159, 132053, 133113, 133156),
-    *(141062, 141066, 141087, 141097, 141129, 141178, 150762, 150836, 160017, 170138, 170186),
+    *(141062, 141066, 141087, 141097, 141129, 141178, 150762, 150836, 160017, 170138, 170186, 170502),
 )
 FURTHER = [pytest.param(seed, marks=pytest.mark.slow) for seed in SLOW_SEEDS if seed not in COVERED]
 """Among them is a pool with 200 epochs, which takes half a minute."""

@@ -38,7 +38,7 @@ def test_a_spike_at_half_of_the_members_raises_no_alarm_but_leaves_the_model_in_
 
 
 @pytest.mark.parametrize(("members", "is_alarmed"), [(2, False), (4, True)])
-def test_a_run_does_not_end_with_a_spike_at_half_of_the_members_unless_that_is_one(
+def test_at_the_last_step_two_of_four_members_raise_the_alarm_but_not_one_of_two(
     make_job: Callable[..., Job], members: int, is_alarmed: bool
 ) -> None:
     halves = [row(1.0, scored=1), row(50.0, scored=1)] * (members // 2)

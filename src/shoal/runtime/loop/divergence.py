@@ -132,6 +132,7 @@ class SoundnessWatch:
     def observe_losses(self, done: int, rows: Sequence[Losses], job: Job, *, is_judged: bool, is_elastic: bool) -> None:
         """Count all workers' losses up to step `done`. In an elastic run their median counts, so that neither a faulty
         member nor one member's data decides. It leaves out members whose losses are from before their present role.
+        A tie raises an alarm only at the last step, since no later one can settle it, and never between two members.
 
         Args:
             is_judged: False if the task's loss says nothing about the model.
@@ -150,9 +151,10 @@ class SoundnessWatch:
         )
         is_last = done >= job.run.steps
         before = self.history.with_start(total.first_loss, total.first_weight)
-        breaks_tie = is_last and len(losses) > 2  # no later step can, and the higher half is more than one member
-        self.history = before.after(done, (median_high if breaks_tie else median_low)(losses), limit, is_last=is_last)
-        if before.after(done, median_high(losses), limit, is_last=is_last).spike:  # a joiner may have older weights
+        optimistic = before.after(done, median_low(losses), limit, is_last=is_last)
+        pessimistic = before.after(done, median_high(losses), limit, is_last=is_last)
+        self.history = pessimistic if is_last and len(losses) > 2 else optimistic
+        if pessimistic.spike:  # a joiner may have older weights
             self.history = replace(self.history, sound=before.sound)
         if median_low(row.is_failing for row in active):
             self.history = replace(self.history, sound=before.sound)
