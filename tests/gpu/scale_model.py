@@ -53,16 +53,17 @@ SHAPES = typical.QWEN3_8B | {
     "max_position_embeddings": 40960 // NARROWER,
 }
 RANK = f"model.adapt.rank={16 // NARROWER}"
-PRETRAINING_SCALE = NARROWER**2 * 2
+PRETRAINING_LAYERS = 9
+PRETRAINING_SCALE = NARROWER**2 * 17 // PRETRAINING_LAYERS
 PRETRAINING = {
-    "model.args.hidden_size": 1408 // NARROWER,
-    "model.args.intermediate_size": 3648 // NARROWER,
-    "model.args.num_hidden_layers": 20 // 2,
+    "model.args.hidden_size": 1536 // NARROWER,
+    "model.args.intermediate_size": 3840 // NARROWER,
+    "model.args.num_hidden_layers": PRETRAINING_LAYERS,
     "model.args.head_dim": 128 // NARROWER,
-    "model.args.vocab": 32768 // NARROWER // 2,
+    "model.args.vocab": 32768 * NARROWER // PRETRAINING_SCALE,
     "data.sequence": 2048 // NARROWER,
 }
-"""The model of ``shoal pretrain --size 560M``. It keeps half of its layers, since it has little memory to spare."""
+"""The model of ``shoal pretrain --size 560M``. It keeps half of its 17 layers, since it has little memory to spare."""
 LOG = "memory.jsonl"
 CONTEXT_BYTES = 550e6
 """What a process takes of a GPU's memory beside its tensors."""

@@ -22,11 +22,16 @@ def given(*overrides: str) -> Draft:
 def test_any_size_gets_a_shape_of_that_size() -> None:
     for parameters in np.geomspace(scaling.SMALLEST, scaling.LARGEST, 60):
         shape = scaling.shape_for(parameters)
-        assert shape.parameters == pytest.approx(
-            parameters, rel=0.08 if parameters < 2e6 else 0.02
-        )  # widths are aligned
+        tolerance = 0.08 if parameters < 2e6 else 0.03 if shape.width >= 768 else 0.02  # widths are aligned
+        assert shape.parameters == pytest.approx(parameters, rel=tolerance)
         assert shape.heads * shape.head_width == shape.width
         assert shape.width <= shape.mlp_width <= 5 * shape.width
+
+
+def test_the_rows_of_large_models_fill_the_blocks_of_k_quants() -> None:
+    for parameters in np.geomspace(120e6, scaling.LARGEST, 60):
+        shape = scaling.shape_for(parameters)
+        assert shape.width % 256 == shape.mlp_width % 256 == 0
 
 
 @pytest.mark.system

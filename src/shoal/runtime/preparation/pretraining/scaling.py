@@ -22,6 +22,7 @@ Row normalisation in Muon, and clipping, each saved under 2 % of the tokens, so 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 SMALLEST = 50_000
@@ -47,7 +48,9 @@ HEAD_WIDTHS = (128, 96, 64, 32)
 GATED_WIDTH = 8 / 3
 """Of the MLP, over the model's width. It then has as many parameters as an ungated one of four times the width."""
 ALIGNMENT = 32
-"""Of all widths. llama.cpp quantises rows in blocks of this size."""
+LARGE_ALIGNMENT = 256
+"""Of all widths, and of those of models from `REFERENCE_WIDTH` on. llama.cpp quantises rows in blocks of these sizes.
+Its better formats, the K-quants, need the larger blocks."""
 TOKENS_PER_PARAMETER = 12
 """For each parameter of the blocks and the head."""
 MOST_PASSES = 4
@@ -67,7 +70,9 @@ DECAY_SHARE = 0.65
 FLOOR = 0.05
 
 _SIZE_WEIGHT = 5.0
-_WIDTHS = (32, 64, 96, 128, 192, 256, 320, *range(384, 16_384, 128))
+_DEPTH_WEIGHT = 2.0
+"""A large model is rather too wide than too deep, since its activations then take less of a card's memory."""
+_WIDTHS = (32, 64, 96, 128, 192, 256, 320, 384, 512, 640, *range(REFERENCE_WIDTH, 16_384, LARGE_ALIGNMENT))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,14 +149,16 @@ def shape_for(parameters: float, vocab: int | None = None) -> Shape:
     It is the smallest shape if the vocabulary alone needs more.
     """
     vocab = vocab or vocabulary_for(parameters)
-    usual_shapes = [_usual_shape(width, vocab) for width in _WIDTHS]
+    usual_shapes = {width: _usual_shape(width, vocab) for width in _WIDTHS}
 
-    def distortion(usual: Shape) -> float:
-        shape = _resized(usual, parameters)
+    def distortion(shape: Shape) -> float:
+        usual = usual_shapes[shape.width]
         size = _SIZE_WEIGHT * _distance(shape.parameters, parameters)
-        return size + _distance(shape.layers, usual.layers) + _distance(shape.mlp_width, usual.mlp_width)
+        is_deep = shape.width >= REFERENCE_WIDTH and shape.layers > usual.layers
+        depth = (_DEPTH_WEIGHT if is_deep else 1.0) * _distance(shape.layers, usual.layers)
+        return size + depth + _distance(shape.mlp_width, usual.mlp_width)
 
-    return _resized(min(usual_shapes, key=distortion), parameters)
+    return min((shape for usual in usual_shapes.values() for shape in _resized(usual, parameters)), key=distortion)
 
 
 def window_for(shape: Shape) -> int:
@@ -174,25 +181,29 @@ def batch_for(tokens: float, window: int) -> int:
 def _usual_shape(width: int, vocab: int) -> Shape:
     head_width = next((each for each in HEAD_WIDTHS if each < width and width % each == 0), width)
     layers = math.ceil(width / WIDTH_PER_LAYER) + (width < NARROW)
-    mlp_width = _aligned(GATED_WIDTH * width)
+    mlp_width = _aligned(GATED_WIDTH * width, width)
     return Shape(vocab=vocab, layers=layers, width=width, head_width=head_width, mlp_width=mlp_width)
 
 
-def _resized(usual: Shape, parameters: float) -> Shape:
-    """`usual` with about so many parameters: the number of layers, and then the MLP, make up the difference."""
+def _resized(usual: Shape, parameters: float) -> Iterator[Shape]:
+    """`usual` with about so many parameters: the number of layers, and then the MLP, make up the difference. A large
+    model's MLP grows in coarse steps, so it is also tried with a layer more or less."""
     outer = replace(usual, layers=0).parameters
-    layers = max(FEWEST_LAYERS, round(usual.layers * (parameters - outer) / (usual.parameters - outer)))
-    missing = parameters - replace(usual, layers=layers).parameters
-    mlp_width = usual.mlp_width + missing / (3 * layers * usual.width)
-    return replace(usual, layers=layers, mlp_width=_aligned(max(usual.width, mlp_width)))
+    nearest = round(usual.layers * (parameters - outer) / (usual.parameters - outer))
+    for extra in (0, -1, 1) if usual.width >= REFERENCE_WIDTH else (0,):
+        layers = max(FEWEST_LAYERS, nearest + extra)
+        missing = parameters - replace(usual, layers=layers).parameters
+        mlp_width = usual.mlp_width + missing / (3 * layers * usual.width)
+        yield replace(usual, layers=layers, mlp_width=_aligned(max(usual.width, mlp_width), usual.width))
 
 
 def _distance(one: float, other: float) -> float:
     return abs(math.log(one / other))
 
 
-def _aligned(width: float) -> int:
-    return ALIGNMENT * round(width / ALIGNMENT)
+def _aligned(mlp_width: float, width: int) -> int:
+    alignment = LARGE_ALIGNMENT if width >= REFERENCE_WIDTH else ALIGNMENT
+    return alignment * round(mlp_width / alignment)
 
 
 def _power_of_two(wanted: float, least: int, most: int) -> int:
