@@ -52,6 +52,23 @@ def test_at_its_reference_the_recipe_is_that_of_nanochat() -> None:
     assert recipe.learning_rate * 0.2 * 768**0.5 == pytest.approx(0.02, rel=0.02)  # in its scale of Muon's update
 
 
+@pytest.mark.parametrize(
+    ("parameters", "settings", "minutes"),
+    [
+        (1e6, (), 10),
+        (124e6, (), 10),
+        (560e6, (), 18),
+        (560e6, ('run.checkpoint_interval="5 min"',), 5),
+        (560e6, ("run.checkpoint_every=100",), 0),
+    ],
+)
+def test_a_large_model_is_saved_less_often_unless_the_user_decides(
+    parameters: float, settings: tuple[str, ...], minutes: int
+) -> None:
+    job = stand_in(given(*settings), recipe_for(given(), scaling.shape_for(parameters)))
+    assert job.run.checkpoint_interval == 60 * minutes
+
+
 def test_the_recipe_adapts_to_the_users_settings() -> None:
     settings = given("data.sequence=100", "batch.size=7", "model.args.num_hidden_layers=9")
     recipe = recipe_for(settings, scaling.shape_for(1e6), 70_000)

@@ -12,6 +12,7 @@ from shoal.utils import limits
 from shoal.utils.units import Seconds, Share, WrongValueError
 
 KEEP = 3
+CHECKPOINT_INTERVAL_S = 600.0
 
 
 class Run(Table):
@@ -84,7 +85,7 @@ class Run(Table):
         " keep_best, and ten evaluations unless eval_every is set (default: train all steps).",
     )
     checkpoint_interval: Seconds = Field(
-        default=600.0,
+        default=CHECKPOINT_INTERVAL_S,
         ge=0,
         description='Time between checkpoints. Lower it if machines fail often. "0 s" turns timed checkpoints off, and'
         " is the default if checkpoint_every is set. A run also saves when it ends or is stopped.",

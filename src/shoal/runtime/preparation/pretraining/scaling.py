@@ -68,6 +68,10 @@ WARMUP_SHARE = 0.02
 LONGEST_WARMUP = 40
 DECAY_SHARE = 0.65
 FLOOR = 0.05
+CHECKPOINT_BYTES_PER_PARAMETER = 12
+DISK_BYTES_PER_S = 1e9
+TIME_BETWEEN_CRASHES_S = 86_400.0
+"""The assumptions from which the time between checkpoints follows."""
 
 _SIZE_WEIGHT = 5.0
 _DEPTH_WEIGHT = 2.0
@@ -176,6 +180,12 @@ def batch_for(tokens: float, window: int) -> int:
     ratio = tokens / REFERENCE_TOKENS
     wanted = REFERENCE_BATCH * ratio ** (LONG_RUN_EXPONENT if ratio > 1 else SHORT_RUN_EXPONENT)
     return _power_of_two(wanted / window, 1, 2**16)
+
+
+def checkpoint_interval_s(shape: Shape) -> float:
+    """The interval with which saving and crashes together cost the least time, by Young's formula (1974)."""
+    saving_s = CHECKPOINT_BYTES_PER_PARAMETER * shape.parameters / DISK_BYTES_PER_S
+    return math.sqrt(2 * saving_s * TIME_BETWEEN_CRASHES_S)
 
 
 def _usual_shape(width: int, vocab: int) -> Shape:

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from shoal.job import Job
 from shoal.job.model import PRETRAINING
+from shoal.job.tables.running import CHECKPOINT_INTERVAL_S
 from shoal.runtime.preparation.choices.draft import Draft
 from shoal.runtime.preparation.pretraining import scaling
 from shoal.runtime.preparation.pretraining.scaling import Recipe, Shape
@@ -74,6 +75,9 @@ def set_training(draft: Draft, recipe: Recipe) -> None:
     draft.default("schedule.floor", scaling.FLOOR, "the share of the rates that is left at the end")
     log_every = min(recipe.steps // FEWEST_PROGRESS_LINES, TOKENS_PER_LINE // recipe.tokens_per_step)
     draft.default("run.log_every", max(1, log_every), "steps between progress lines")
+    minutes = round(scaling.checkpoint_interval_s(recipe.shape) / 60)
+    if minutes * 60 > CHECKPOINT_INTERVAL_S and not draft.has("run.checkpoint_every"):
+        draft.default("run.checkpoint_interval", f"{minutes} min", "a model of this size takes long to save")
 
 
 def stand_in(given: Draft, recipe: Recipe) -> Job:
