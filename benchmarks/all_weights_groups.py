@@ -9,10 +9,10 @@ GPT with Muon, at one machine's best rate, and `pretrain` is the job that `shoal
 or with `--tokens`. `distilgpt2` continues that model's pretraining on the same text, for 64 steps of 256 tokens at the
 default rate of `shoal finetune`. Its group needs 12 GB of memory.
 
-The miniature stands in for 560 M parameters with steps of 2^20 tokens: a device takes its card's time for such a step,
-and uplinks of 20 Mbit/s are scaled by the ratio of the two models. All of that runs `FASTER` than life, because
-heartbeats do not shrink with the model. Muon's matrix products take no time: they are 0.4 % of the large model's step,
-but 7 % of the miniature's, and every member repeats them.
+The miniature stands in for 560 M parameters with steps of 2^20 tokens: a device takes the time that `shoal worth`
+predicts for such a step on its card, and uplinks of 20 Mbit/s are scaled by the ratio of the two models. All of that
+runs `FASTER` than life, because heartbeats do not shrink with the model. Muon's matrix products take no time: they are
+0.4 % of the large model's step, but 7 % of the miniature's, and every member repeats them.
 
 The *cost* of a group is the factor by which one machine would need fewer steps for the same loss. Its worth is its
 speed-up over the first card, divided by that.
@@ -27,14 +27,18 @@ import json
 import sysconfig
 import tempfile
 from collections.abc import Sequence
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import numpy as np
 from group_worth import cards_of, simulated
 from worth import MODEL, as_flags, shoal
 
-STEP_S = {"4090": 45.0, "3090": 104.0, "3060": 290.0}
+from shoal.analysis.predict.pretraining import pretraining_worth
+from shoal.cluster.cards import named_card
+from shoal.core import resolution
+from shoal.runtime.preparation.pretraining.dial import Dial
+
 FASTER = 25
 LARGE_MODEL = 560e6
 UPLINK_KBPS = 20e3
@@ -72,6 +76,17 @@ warmup = 30
 steps = 768
 eval_batches = 32
 """
+
+
+@cache
+def step_s(card: str) -> float:
+    """The time that `shoal worth` predicts for a step of the large model on one such card."""
+    with resolution.resolving():
+        worth = pretraining_worth(
+            Dial(parameters=int(LARGE_MODEL)), (), [named_card(card, key="groups")], 125 * UPLINK_KBPS
+        )
+    assert worth.alone_s is not None
+    return worth.alone_s
 
 
 def cluster_text(gflops: Sequence[float], parameters: int) -> str:
@@ -117,7 +132,7 @@ def race(folder: Path, parameters: int, groups: Sequence[str], seed: int) -> lis
     print(f"{'group':24}{'speed-up':>9}{'loss':>8}{'cost':>7}{'worth':>7}{'summary':>9}")
     names = ["alone", *shorter, *groups]
     for group in groups:
-        times = [steps * STEP_S[card] / FASTER for card in cards_of(group)]
+        times = [steps * step_s(card) / FASTER for card in cards_of(group)]
         cluster = cluster_text([REFERENCE_GFLOPS * alone["seconds"] / seconds for seconds in times], parameters)
         *_, summary = simulate(folder, group, cluster, "--open", *settings)
         speed_up = times[0] / summary["seconds"]
@@ -145,7 +160,7 @@ def fine_tuned(folder: Path, name: str, records: Path) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("job", choices=PARAMETERS)
-    parser.add_argument("groups", nargs="*", help=f"cards with counts, joined by +; known: {', '.join(STEP_S)}")
+    parser.add_argument("groups", nargs="*", help="cards with counts, joined by +")
     parser.add_argument("--tokens", type=int, help="for pretrain: the length of the run")
     parser.add_argument("--seed", type=int, default=0, help="of all runs; each seed needs its own folder")
     parser.add_argument("--fine-tune", type=Path, metavar="RECORDS", help="for pretrain: GSM8K's test set")
