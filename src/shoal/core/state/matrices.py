@@ -81,6 +81,8 @@ def _heads(model: nn.Module, layers: list[nn.Module], vocabularies: set[int]) ->
 
 
 def _is_layer(module: nn.Module) -> bool:
+    if isinstance(module, nn.Conv1d) and module.groups == module.in_channels > 1:
+        return False  # its taps mix no channels
     return isinstance(module, LAYERS) or type(module).__name__ == "Conv1D"
 
 
