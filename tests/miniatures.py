@@ -20,6 +20,7 @@ _CONFIGS: dict[str, dict[str, Any]] = {
     "gemma2": {**_LLAMA, "hidden_size": 80, "head_dim": 16, "final_logit_softcapping": 0.5},
     "granite": {**_LLAMA, "logits_scaling": 0.25},
     "qwen3": {**_LLAMA, "head_dim": 16},
+    "lfm2": {**_LLAMA, "layer_types": ["conv", "full_attention"], "block_auto_adjust_ff_dim": False},
     "falcon": {"hidden_size": 64, "num_attention_heads": 4},
     "mixtral": {**_EXPERTS, "num_local_experts": 4},
     "qwen3_moe": {**_EXPERTS, "num_experts": 4, "moe_intermediate_size": 96},

@@ -18,6 +18,7 @@ ATTENTION = {**SMALL, "num_attention_heads": 2, "num_key_value_heads": 1}
 MODELS = {
     "llama": ("CausalLM", ATTENTION),
     "mistral": ("CausalLM", {**ATTENTION, "sliding_window": 6}),
+    "lfm2": ("CausalLM", {**ATTENTION, "layer_types": ["conv", "full_attention"], "block_multiple_of": 16}),
     "bloom": ("CausalLM", {**SMALL, "n_head": 2}),
     "t5": ("Seq2SeqLM", {"vocab_size": 50, "d_model": 16, "d_ff": 16, "d_kv": 4, "num_layers": 1}),
 }

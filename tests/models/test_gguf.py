@@ -30,6 +30,7 @@ MODELS: dict[str, tuple[str, dict[str, Any]]] = {
     "sentencepiece": ("mistral", {}),
     "qwen2": ("qwen2", {"tie_word_embeddings": True}),
     "gpt-2": ("qwen3", {"head_dim": 32}),
+    "lfm2": ("lfm2", {"layer_types": ["conv", "full_attention"], "tie_word_embeddings": False}),
     "smollm": ("llama", {"attention_bias": True, "mlp_bias": True}),
 }
 

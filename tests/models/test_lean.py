@@ -61,7 +61,7 @@ def fused(model: nn.Module) -> set[str]:
 
 
 @pytest.mark.parametrize("make", [adapted, miniature])
-@pytest.mark.parametrize("family", ["llama", "gpt2", "gemma2", "granite", "qwen3", "phi", "mixtral"])
+@pytest.mark.parametrize("family", ["llama", "gpt2", "gemma2", "granite", "qwen3", "lfm2", "phi", "mixtral"])
 def test_losses_and_gradients_are_the_models_own(family: str, make: Callable[[str], nn.Module]) -> None:
     plain = make(family)
     model = leaner(plain)

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from shoal.models import short_convolution
 from shoal.models.generate import evaluating
 from shoal.models.losses import logits_of
 from shoal.models.prefix_tree import shared_length
@@ -54,6 +55,7 @@ class ModelInterface:
         self.translates: bool = getattr(self.config, "is_encoder_decoder", False)
         self.rescaled_at: int | None = getattr(self.config, "original_max_position_embeddings", None)
         """Beyond this length, LongRoPE rotates all keys differently."""
+        self.convolutions = {} if self.config is None else short_convolution.kernel_sizes(self.config)
 
     def size(self, name: str) -> int:
         """A size in the model's configuration, such as "hidden_size"; 0 if it has none."""
@@ -73,10 +75,12 @@ class ModelInterface:
 
 def cache_elements(model: nn.Module) -> int:
     """The keys and values that one token adds to the cache; 0 if the model's configuration does not tell."""
-    size = ModelInterface(model).size
+    interface = ModelInterface(model)
+    size = interface.size
     heads = size("num_attention_heads")
     width = size("head_dim") or size("hidden_size") // max(1, heads)
-    return 2 * size("num_hidden_layers") * (size("num_key_value_heads") or heads) * width
+    layers = size("num_hidden_layers") - len(interface.convolutions)
+    return 2 * layers * (size("num_key_value_heads") or heads) * width
 
 
 def batches(
@@ -141,6 +145,8 @@ class Decoder:
         self._device = device
         self._layers = layers
         self._interface = interface = ModelInterface(model)
+        if interface.convolutions:
+            short_convolution.install(model)
         uncached = _UNCACHED + _UNCACHED_IN_STAGES * bool(layers)
         self._caches = interface.cache_name is not None and interface.kind not in uncached
         is_bounded = pass_tokens is not None and not interface.translates and interface.takes_batches(in_float64=False)
@@ -289,6 +295,10 @@ class Decoder:
             from shoal.models.stage_cache import AutocastCache  # it imports transformers
 
             return AutocastCache(config=self._interface.config)
+        if self._layers is None and self._interface.convolutions:
+            from shoal.models.stage_cache import KeyValueCache  # it imports transformers
+
+            return KeyValueCache(self._interface.config)
         if self._layers is None or not self._caches or self._interface.translates:
             return None
         from shoal.models.stage_cache import stage_cache  # it imports transformers

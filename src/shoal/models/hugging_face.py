@@ -26,7 +26,7 @@ import torch
 from torch import nn
 
 from shoal.errors import Notice, UserError
-from shoal.models import dequantized, heads, multimodal, trained, vocabulary, weight_files
+from shoal.models import dequantized, heads, multimodal, short_convolution, trained, vocabulary, weight_files
 from shoal.models.deferred import Deferred
 from shoal.models.partial import MANIFEST
 from shoal.utils import hub, placeholders
@@ -127,6 +127,7 @@ def pretrained(
         else:
             model = _from_config_alone(made, known, folder)
     model = _with_vocabulary(model, vocab)
+    short_convolution.install(model)
     model.name_or_path = model.config.name_or_path = str(folder)
     if model.can_generate() and (folder / "generation_config.json").is_file():
         with suppress(OSError, ValueError):  # training does not use it
@@ -161,6 +162,7 @@ def from_config(kind: Any, config: Any) -> nn.Module:
     model = model_from_config(kind, config)
     for parameter in model.parameters():
         parameter.requires_grad_(parameter.is_floating_point())
+    short_convolution.install(model)
     return model
 
 
@@ -375,4 +377,6 @@ def _build(auto: str, kind: str, vocab: int, sequence: int, config: dict[str, An
     no_text_ends = dict.fromkeys(("bos_token_id", "eos_token_id", "pad_token_id"))  # they need not be in our vocabulary
     made = {**longest, **no_text_ends, "use_cache": False, **config, "vocab_size": vocab}
     with _no_kernel_downloads(library):
-        return getattr(library, auto).from_config(library.AutoConfig.for_model(kind, **made))
+        model = getattr(library, auto).from_config(library.AutoConfig.for_model(kind, **made))
+    short_convolution.install(model)
+    return model

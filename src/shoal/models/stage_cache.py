@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from transformers.cache_utils import DynamicCache, DynamicLayer, DynamicSlidingWindowLayer
 
+from shoal.models import short_convolution
 from shoal.models.stored import compute_dtype
 
 
@@ -28,7 +29,7 @@ def stage_cache(config: Any) -> StageCache | None:
 
 def _is_plain(cache: Any) -> bool:
     kinds = (DynamicLayer, DynamicSlidingWindowLayer)
-    is_dynamic = type(cache) in (DynamicCache, AutocastCache, StageCache)
+    is_dynamic = type(cache) in (DynamicCache, KeyValueCache, AutocastCache, StageCache)
     return is_dynamic and all(type(layer) in kinds for layer in cache.layers)
 
 
@@ -53,7 +54,16 @@ def joined_cache(rows: Sequence[tuple[Any, int]], length: int) -> Any:
     return joined
 
 
-class AutocastCache(DynamicCache):
+class KeyValueCache(DynamicCache):
+    """Holds the last inputs of a short convolution as the keys of a sliding window."""
+
+    def __init__(self, config: Any) -> None:
+        super().__init__(config=config)
+        for index, size in short_convolution.kernel_sizes(config).items():
+            self.layers[index] = DynamicSlidingWindowLayer(sliding_window=size)
+
+
+class AutocastCache(KeyValueCache):
     """Keeps keys and values in the dtype to which autocast would convert them in every pass. A rotary embedding in
     float32 would otherwise double the cache."""
 
@@ -64,9 +74,9 @@ class AutocastCache(DynamicCache):
         return super().update(keys, values, layer_idx, *args, **kwargs)
 
 
-class StageCache(DynamicCache):
+class StageCache(KeyValueCache):
     def __init__(self, config: Any) -> None:
-        super().__init__(config=config)
+        super().__init__(config)
         self._begun, self.own = False, set[int]()
 
     @contextmanager

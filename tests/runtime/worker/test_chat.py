@@ -151,8 +151,6 @@ def test_three_stages_answer_like_transformers_with_and_without_the_adapter(
     trained = generated(model)
     with model.disable_adapter():
         assert user.tokens == [trained, generated(model)] and trained != generated(model)
-    if kind == "lfm2":  # its convolutions have a state, so its stages recompute the context
-        return
     held = [[n for n, layer in enumerate(d._cache.layers) if layer.keys.is_floating_point()] for d in decoders[:3]]
     assert [n for stage in held for n in stage] == [0, 1, 2] and max(map(len, held)) < 3
     spans = [span for trace in simulation.traces.values() for span in trace.spans if span.lane == "send"]

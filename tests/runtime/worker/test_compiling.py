@@ -186,8 +186,8 @@ def test_hooks_inside_a_block_still_run() -> None:
 
 
 @pytest.mark.parametrize("backend", ["aot_eager", pytest.param("inductor", marks=pytest.mark.slow)])
-def test_the_fused_blocks_of_qwen3_compile(backend: str, calls: list[bool]) -> None:
-    model = miniature("qwen3")
+def test_the_fused_blocks_of_lfm2_compile(backend: str, calls: list[bool]) -> None:
+    model = miniature("lfm2")
     lean.apply(model, fastest=True)
     names = [*model.state_dict()]
     notes = list[str]()

@@ -1,4 +1,4 @@
-"""Writes the weights and settings of a Llama-like model as GGUF, with one tensor in memory at a time."""
+"""Writes the weights and settings of a Llama-like model or an LFM2 as GGUF, with one tensor in memory at a time."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ from torch import Tensor
 from transformers import AutoConfig
 from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
-from shoal.models import hugging_face, weight_files
+from shoal.models import hugging_face, short_convolution, weight_files
 from shoal.models.gguf.vocabulary import Unsupported, add_vocabulary
 from shoal.utils.files import writing
 
 ARCHITECTURES = {
+    "Lfm2ForCausalLM": gguf.MODEL_ARCH.LFM2,
     "LlamaForCausalLM": gguf.MODEL_ARCH.LLAMA,
     "MistralForCausalLM": gguf.MODEL_ARCH.LLAMA,
     "Qwen2ForCausalLM": gguf.MODEL_ARCH.QWEN2,
@@ -58,8 +59,9 @@ def convert(folder: Path, file: Path, tokenizer: Any, *, ends: Sequence[int], na
     with writing(file, durable=True) as aside:
         writer = gguf.GGUFWriter(aside, gguf.MODEL_ARCH_NAMES[architecture])
         writer.add_name(name)
-        writer.add_file_type(_TYPES[next(entry.dtype for entry in entries if len(entry.shape) > 1)][1])
+        writer.add_file_type(_TYPES[next(entry.dtype for entry in entries if entry.name.startswith("token_embd."))][1])
         _add_settings(writer, config)
+        writer.add_feed_forward_length(next(entry.shape[0] for entry in entries if ".ffn_up." in entry.name))
         add_vocabulary(writer, tokenizer, config.vocab_size, ends)
         for entry in entries:
             nbytes, kind = weight_files.nbytes([entry]), _TYPES[entry.dtype][0]
@@ -76,7 +78,9 @@ def _check(config: Any, architecture: gguf.MODEL_ARCH) -> None:
     rope, llama = config.rope_parameters, architecture == gguf.MODEL_ARCH.LLAMA
     if rope["rope_type"] not in (("default", "linear", "llama3") if llama else ("default",)):
         raise Unsupported(f"{config.model_type} with rope_type = {rope['rope_type']!r}")
-    usual = {"hidden_act": "silu", "use_sliding_window": False} | ({} if llama else {"attention_bias": False})
+    usual = {"hidden_act": "silu", "use_sliding_window": False, "conv_bias": False} | (
+        {} if llama else {"attention_bias": False}
+    )
     for key, value in usual.items():
         if getattr(config, key, value) != value:
             raise Unsupported(f"{config.model_type} with {key} = {getattr(config, key)!r}")
@@ -92,13 +96,19 @@ def _add_settings(writer: gguf.GGUFWriter, config: Any) -> None:
     writer.add_vocab_size(config.vocab_size)
     writer.add_block_count(config.num_hidden_layers)
     writer.add_embedding_length(config.hidden_size)
-    writer.add_feed_forward_length(config.intermediate_size)
     writer.add_head_count(config.num_attention_heads)
-    writer.add_head_count_kv(config.num_key_value_heads)
     for add in (writer.add_key_length, writer.add_value_length, writer.add_rope_dimension_count):
         add(_head_width(config))
     writer.add_rope_freq_base(float(config.rope_parameters["rope_theta"]))
-    writer.add_layer_norm_rms_eps(config.rms_norm_eps)
+    heads = config.num_key_value_heads
+    if config.model_type == "lfm2":
+        convolutions = short_convolution.kernel_sizes(config)
+        writer.add_head_count_kv([0 if layer in convolutions else heads for layer in range(config.num_hidden_layers)])
+        writer.add_shortconv_l_cache(config.conv_L_cache)
+        writer.add_layer_norm_rms_eps(config.norm_eps)
+    else:
+        writer.add_head_count_kv(heads)
+        writer.add_layer_norm_rms_eps(config.rms_norm_eps)
 
 
 def _weights(folder: Path, config: Any, architecture: gguf.MODEL_ARCH) -> list[_Entry]:
@@ -106,11 +116,12 @@ def _weights(folder: Path, config: Any, architecture: gguf.MODEL_ARCH) -> list[_
     for name, source in hugging_face.sources_in(folder).items():
         if (theirs := names.get_name(name, try_suffixes=(".weight", ".bias"))) is None:
             raise Unsupported(f"a model with the tensor {name}")
-        dtype = source.dtype if len(source.shape) > 1 and source.dtype in _TYPES else torch.float32
+        dtype = source.dtype if len(source.shape) == 2 and source.dtype in _TYPES else torch.float32
         read = partial(weight_files.read, source, dtype)
         if architecture == gguf.MODEL_ARCH.LLAMA and name.split(".")[-2] in ("q_proj", "k_proj"):
             read = partial(_paired, read, _head_width(config))
-        entries.append(_Entry(theirs, source.shape, dtype, read))
+        shape = source.shape[::2] if len(source.shape) == 3 else source.shape  # a convolution has one channel per group
+        entries.append(_Entry(theirs, shape, dtype, read))
     return entries
 
 

@@ -16,7 +16,9 @@ from shoal.models.lean._derived import Derivation, clear_derivation, set_derivat
 from shoal.models.swapping import swap
 from shoal.utils.torch_private import own_children, unset_fake_temporarily
 
-_PARTS = ("gate_proj", "up_proj", "down_proj", "act_fn")
+_LAYERS = ("gate_proj", "up_proj", "down_proj"), ("w1", "w3", "w2")
+"""What models call the gate, up and down projections."""
+_ACTIVATION = "act_fn"
 _ACTIVATIONS: dict[str, tuple[Callable[[Tensor], Tensor], Callable[..., Tensor]]] = {
     "silu": (F.silu, torch.ops.aten.silu_backward.grad_input),
     "gelu": (F.gelu, torch.ops.aten.gelu_backward.grad_input),
@@ -29,23 +31,31 @@ _ACTIVATIONS: dict[str, tuple[Callable[[Tensor], Tensor], Callable[..., Tensor]]
 
 
 def install(module: Any) -> None:
-    if all(part in own_children(module) for part in _PARTS) and _is_gated(module):
-        module.shoal_activation = _name_of(module.act_fn)
+    children = own_children(module)
+    layers = next((names for names in _LAYERS if all(name in children for name in names)), None)
+    if layers is not None and _is_gated(module, layers):
+        module.shoal_layers = layers
+        module.shoal_activation = _name_of(module.act_fn) if _ACTIVATION in children else "silu"
         if module.shoal_activation is not None:
             swap(module, _Fused)
 
 
 class _Fused(nn.Module):
     def forward(self: Any, x: Tensor) -> Tensor:
-        if torch.compiler.is_compiling() or not torch.is_grad_enabled() or is_observed(self.act_fn):
+        if torch.compiler.is_compiling() or not torch.is_grad_enabled() or _is_activation_observed(self):
             return super().forward(x)
-        gate, up = self.gate_proj(x), self.up_proj(x)
+        gate_proj, up_proj, down_proj = (getattr(self, name) for name in self.shoal_layers)
+        gate, up = gate_proj(x), up_proj(x)
         product: Any = _Gated.apply(gate, up, self.shoal_activation)
         set_derivation(product, Derivation((gate, up), partial(_product, activation=self.shoal_activation)))
         try:
-            return self.down_proj(product)
+            return down_proj(product)
         finally:
             clear_derivation(product)  # so that a saved product does not keep its sources from being offloaded
+
+
+def _is_activation_observed(module: Any) -> bool:
+    return _ACTIVATION in own_children(module) and is_observed(module.act_fn)
 
 
 class _Gated(torch.autograd.Function):
@@ -72,18 +82,25 @@ def _product(gate: Tensor, up: Tensor, activation: str) -> Tensor:
 
 @dataclass(frozen=True)
 class _Term:
-    """A symbolic value that can only be multiplied by another one."""
+    """A symbolic value that can only be multiplied by another one, or passed to ``F.silu``."""
 
     parts: Any
 
     def __mul__(self, other: _Term) -> _Term:
         return _Term(frozenset((self, other)))
 
+    @classmethod
+    def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return _Term((F.silu, *args)) if function is F.silu else NotImplemented
 
-def _is_gated(module: nn.Module) -> bool:
+
+def _is_gated(module: nn.Module, layers: tuple[str, ...]) -> bool:
     """Whether the forward pass is exactly the gated formula. Running it on symbols exposes any clamp or dropout."""
-    parts: Any = {part: lambda x, part=part: _Term((part, x)) for part in _PARTS}
+    parts: Any = {part: lambda x, part=part: _Term((part, x)) for part in (*layers, _ACTIVATION)}
     (gate, up, down, act), x = parts.values(), _Term("x")
+    if _ACTIVATION not in own_children(module):
+        act = F.silu
+        del parts[_ACTIVATION]
     if type(module).forward.__code__.co_argcount != 2:
         return False
     try:
