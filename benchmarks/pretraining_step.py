@@ -2,7 +2,7 @@
 
     python benchmarks/pretraining_step.py [--steps 12]
 
-Two miniatures of Qwen3 take steps of 3,072 tokens on one thread. All sides use plain SGD, so that the optimizer hardly
+Two miniatures of LFM2 take steps of 3,072 tokens on one thread. All sides use plain SGD, so that the optimizer hardly
 counts, and take turns in one process. The figures are medians of the process's CPU time, without the first two steps.
 
 Results on one EPYC thread, in milliseconds:
@@ -29,7 +29,7 @@ from shoal.cluster import local
 from shoal.core.world import World
 from shoal.job import Job
 from shoal.job.model import PRETRAINING
-from shoal.models.pretraining import qwen3
+from shoal.models.pretraining import lfm2
 from shoal.planners import planning
 from shoal.runtime.worker.worker import assemble
 from shoal.runtime.worlds.process import run_process
@@ -50,7 +50,6 @@ def job_of(layers: int, width: int, vocab: int, window: int, precision: str) -> 
         "intermediate_size": 8 * width // 3,
         "num_attention_heads": 3,
         "num_key_value_heads": 3,
-        "head_dim": width // 3,
     }
     tables = {
         "model": {"factory": PRETRAINING, "args": args, "kernels": "fused"},
@@ -74,7 +73,7 @@ async def measure(job: Job, steps: int, world: World) -> dict[str, float]:
     """Side → the CPU seconds of its step."""
     parts = assemble(world, job, planning.plan(job, local(1)))
     assert parts.loaded is not None
-    model = qwen3(sequence=job.data.sequence, **job.model.args).train()
+    model = lfm2(sequence=job.data.sequence, **job.model.args).train()
     optimizer = torch.optim.SGD(model.parameters(), lr=job.optimizer.lr)
     batch = parts.loaded.corpus.train.batch(range(job.batch.size))
     seconds = defaultdict[str, list[float]](list)

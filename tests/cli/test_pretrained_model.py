@@ -62,7 +62,7 @@ def flops_of_window(model: Any) -> float:
     with FlopCounterMode(display=False) as counter:
         model(ids, labels=ids).loss.backward()
     config = model.config
-    attention = 2 * config.num_hidden_layers * config.num_attention_heads * config.head_dim * WINDOW**2
+    attention = 2 * config.layer_types.count("full_attention") * config.hidden_size * WINDOW**2
     return counter.get_flop_counts()["Global"][torch.ops.aten.mm] + 3 * attention
 
 

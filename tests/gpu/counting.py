@@ -139,7 +139,7 @@ def _of_new_model(sizes: dict[str, int], layers: int, tokens: int) -> Counter[st
     """The model of ``shoal pretrain``, with all weights trained, and without compiling."""
     sizes = dict(sizes)
     with torch.device("meta"):
-        model = pretraining.qwen3(sizes.pop("vocab_size"), 4096, num_hidden_layers=layers, **sizes)
+        model = pretraining.lfm2(sizes.pop("vocab_size"), 4096, num_hidden_layers=layers, **sizes)
     model = model.to_empty(device="cpu")
     for tensor in (*model.parameters(), *model.buffers()):
         tensor.data.fill_(0.01)
@@ -150,9 +150,10 @@ def _of_new_model(sizes: dict[str, int], layers: int, tokens: int) -> Counter[st
 
 
 def operators_per_layer_of_new_model() -> int:
-    sizes = {"vocab_size": 256, "hidden_size": 64, "intermediate_size": 128, "head_dim": 32}
+    """The mean of a layer with a convolution and one with attention."""
+    sizes = {"vocab_size": 256, "hidden_size": 64, "intermediate_size": 128}
     sizes |= {"num_attention_heads": 2, "num_key_value_heads": 2}
-    return _of_new_model(sizes, 3, 64)["operators"] - _of_new_model(sizes, 2, 64)["operators"]
+    return (_of_new_model(sizes, 4, 64)["operators"] - _of_new_model(sizes, 2, 64)["operators"]) // 2
 
 
 def table(sizes: dict[str, int], tokens: int) -> dict[str, dict[str, int]]:

@@ -59,7 +59,7 @@ PRETRAINING = {
     "model.args.hidden_size": 1536 // NARROWER,
     "model.args.intermediate_size": 3840 // NARROWER,
     "model.args.num_hidden_layers": PRETRAINING_LAYERS,
-    "model.args.head_dim": 128 // NARROWER,
+    "model.args.num_attention_heads": 12,
     "model.args.vocab": 32768 * NARROWER // PRETRAINING_SCALE,
     "data.sequence": 2048 // NARROWER,
 }

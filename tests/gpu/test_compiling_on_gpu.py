@@ -11,7 +11,7 @@ from shoal.core.compiling import compile_blocks
 from shoal.core.graph.modules.recomputing import recomputing
 from shoal.models import lean
 from shoal.models.losses import next_token
-from shoal.models.pretraining import qwen3
+from shoal.models.pretraining import lfm2
 from shoal.utils.gpu import autocast
 
 pytestmark = [pytest.mark.system, pytest.mark.gpu, pytest.mark.timeout(600)]
@@ -19,8 +19,8 @@ pytestmark = [pytest.mark.system, pytest.mark.gpu, pytest.mark.timeout(600)]
 
 @pytest.mark.parametrize("precision", ["bfloat16", "float16"])
 def test_the_blocks_of_a_new_model_compile(device: str, precision: str) -> None:
-    heads = {"num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 64}
-    model = qwen3(hidden_size=128, intermediate_size=352, num_hidden_layers=3, **heads).to(device).train()
+    heads = {"num_attention_heads": 2, "num_key_value_heads": 2}
+    model = lfm2(hidden_size=128, intermediate_size=352, num_hidden_layers=3, **heads).to(device).train()
     lean.apply(model, fastest=True)
     batch = (torch.randint(256, (4, 128), device=device),) * 2
     lowered = partial(autocast, torch.device(device), precision)

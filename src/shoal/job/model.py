@@ -14,7 +14,9 @@ from shoal.utils.units import WrongValueError
 GPT = "shoal.models.gpt:GPT"
 PRETRAINED = "shoal.models.hugging_face:pretrained"
 """The default factory when ``model.pretrained`` is set."""
-PRETRAINING = "shoal.models.pretraining:qwen3"
+PRETRAINING = "shoal.models.pretraining:lfm2"
+PRETRAINING_FACTORIES = (PRETRAINING, "shoal.models.pretraining:qwen3")
+"""Stored jobs also name the second."""
 CLIP = "shoal.models.clip:classifier"
 CLIP_LOSS = "shoal.models.clip:loss"
 NEXT_TOKEN = "shoal.models.losses:next_token"
@@ -227,7 +229,7 @@ class Model(Table):
     @property
     def is_pretraining(self) -> bool:
         """Whether this is the model of ``shoal pretrain``."""
-        return self.factory == PRETRAINING
+        return self.factory in PRETRAINING_FACTORIES
 
     @field_validator("task", mode="before")
     @classmethod

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from shoal.errors import UserError
-from shoal.models.pretraining import qwen3
+from shoal.models.pretraining import lfm2
 from shoal.runtime.preparation.choices.draft import Draft
 from shoal.runtime.preparation.pretraining import dial, scaling
 from shoal.runtime.preparation.pretraining.scaling import Recipe
@@ -39,7 +39,7 @@ def test_the_rows_of_large_models_fill_the_blocks_of_k_quants() -> None:
 def test_the_count_is_that_of_transformers(parameters: float, vocab: int | None) -> None:
     shape = scaling.shape_for(parameters, vocab)
     with torch.device("meta"):
-        model = qwen3(**stand_in(given(), recipe_for(given(), shape)).model.args)
+        model = lfm2(**stand_in(given(), recipe_for(given(), shape)).model.args)
     assert sum(parameter.numel() for parameter in model.parameters()) == shape.parameters
 
 

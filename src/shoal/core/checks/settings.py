@@ -13,11 +13,11 @@ from shoal.core.checks.verdicts import Verdicts
 from shoal.core.tasks import load_task
 from shoal.errors import Notice
 from shoal.job import Job, published
-from shoal.job.model import NEXT_TOKEN, PRETRAINED, PRETRAINING
+from shoal.job.model import NEXT_TOKEN, PRETRAINED, PRETRAINING_FACTORIES
 from shoal.models.miniature import NoMiniature
 from shoal.utils import registry
 
-_FACTORIES = (PRETRAINED, PRETRAINING, "shoal.models.hugging_face:causal")
+_FACTORIES = (PRETRAINED, *PRETRAINING_FACTORIES, "shoal.models.hugging_face:causal")
 _OTHER: dict[Execution, Execution] = {"modules": "graph", "graph": "modules"}
 _WHOLE = 'train it whole: plan.name = "data-parallel"'
 

@@ -32,7 +32,7 @@ HARMLESS = frozenset(
             "local:head",
             *(f"mirror:{name}" for name in ("Mirror", "loss", "rows")),
             "games:adversarial",
-            "pretraining:qwen3",
+            *(f"pretraining:{factory}" for factory in ("lfm2", "qwen3")),
             *(f"hugging_face:{factory}" for factory in ("causal", "masked", "pretrained")),
         ),
         *(

@@ -45,6 +45,8 @@ NARROW = 512
 FEWEST_LAYERS = 2
 HEAD_WIDTHS = (128, 96, 64, 32)
 """The widest one that gives at least two heads is taken. Narrow heads learn much later to copy from the context."""
+TAPS = 3
+"""The tokens that a convolution reads."""
 GATED_WIDTH = 8 / 3
 """Of the MLP, over the model's width. It then has as many parameters as an ungated one of four times the width."""
 ALIGNMENT = 32
@@ -58,8 +60,10 @@ MOST_PASSES = 4
 LONG_RUN_EXPONENT = 0.383
 SHORT_RUN_EXPONENT = 0.8
 """The batch grows with the tokens to these powers, above and below the reference. A short run needs enough steps."""
-RATE = 0.1
-"""The learning rate times the root of the width."""
+RATE = 0.0036
+WIDE_EXPONENT = 1 / 2
+NARROW_EXPONENT = 2 / 3
+"""The learning rate at the reference width. It falls with these powers of the width, above and below that."""
 EMBEDDING_FACTOR = 14.0
 HEAD_FACTOR = 2.0
 BETAS = (0.65, 0.96)
@@ -81,32 +85,38 @@ _WIDTHS = (32, 64, 96, 128, 192, 256, 320, 384, 512, 640, *range(REFERENCE_WIDTH
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shape:
-    """The dimensions of a Qwen3 model with as many key heads as query heads."""
+    """The dimensions of an LFM2 with as many key heads as query heads. Its first layer and every second have a gated
+    convolution in place of attention, with matrices of the same size."""
 
     vocab: int
     layers: int
     width: int
-    head_width: int
+    heads: int
     mlp_width: int
 
     @property
-    def heads(self) -> int:
-        return max(1, self.width // self.head_width)
+    def head_width(self) -> int:
+        return self.width // self.heads
+
+    @property
+    def attention_layers(self) -> int:
+        return self.layers // 2
 
     @property
     def matrix_parameters(self) -> int:
         """Those of the blocks' matrices and the head, which take part in matrix products."""
-        block = self.width * (4 * self.heads * self.head_width + 3 * self.mlp_width)
+        block = self.width * (4 * self.width + 3 * self.mlp_width)
         return self.layers * block + self.vocab * self.width
 
     @property
     def parameters(self) -> int:
-        norms = self.layers * 2 * (self.width + self.head_width) + self.width
-        return self.matrix_parameters + self.vocab * self.width + norms
+        norms = (2 * self.layers + 1) * self.width + 2 * self.attention_layers * self.head_width
+        taps = (self.layers - self.attention_layers) * self.width * TAPS
+        return self.matrix_parameters + self.vocab * self.width + norms + taps
 
     def flops_per_token(self, window: int) -> float:
         """Of a forward and a backward pass. Causal attention reads half of the `window` on average."""
-        return 6.0 * (self.matrix_parameters + self.layers * self.heads * self.head_width * window)
+        return 6.0 * (self.matrix_parameters + self.attention_layers * self.width * window)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,7 +144,17 @@ class Recipe:
     def learning_rate(self) -> float:
         """That of the hidden matrices. Beyond the reference batch it grows with the root of the batch."""
         batch_factor = math.sqrt(max(1.0, self.tokens_per_step / REFERENCE_BATCH))
-        return float(f"{RATE * batch_factor / math.sqrt(self.shape.width):.2g}")
+        return _rounded(RATE * batch_factor * self._width_factor)
+
+    @property
+    def weight_decay(self) -> float:
+        """A narrow model loses as much of its weights in a step as the reference does, despite its higher rate."""
+        return _rounded(WEIGHT_DECAY / max(1.0, self._width_factor))
+
+    @property
+    def _width_factor(self) -> float:
+        ratio = REFERENCE_WIDTH / self.shape.width
+        return ratio ** (NARROW_EXPONENT if ratio > 1 else WIDE_EXPONENT)
 
     @property
     def warmup(self) -> int:
@@ -165,6 +185,10 @@ def shape_for(parameters: float, vocab: int | None = None) -> Shape:
     return min((shape for usual in usual_shapes.values() for shape in _resized(usual, parameters)), key=distortion)
 
 
+def heads_for(width: int) -> int:
+    return next((width // each for each in HEAD_WIDTHS if each < width and width % each == 0), 1)
+
+
 def window_for(shape: Shape) -> int:
     """It grows with the width, so that attention keeps its share of the computation."""
     return _power_of_two(LONGEST_WINDOW * shape.width / REFERENCE_WIDTH, SHORTEST_WINDOW, LONGEST_WINDOW)
@@ -189,10 +213,9 @@ def checkpoint_interval_s(shape: Shape) -> float:
 
 
 def _usual_shape(width: int, vocab: int) -> Shape:
-    head_width = next((each for each in HEAD_WIDTHS if each < width and width % each == 0), width)
     layers = math.ceil(width / WIDTH_PER_LAYER) + (width < NARROW)
     mlp_width = _aligned(GATED_WIDTH * width, width)
-    return Shape(vocab=vocab, layers=layers, width=width, head_width=head_width, mlp_width=mlp_width)
+    return Shape(vocab=vocab, layers=layers, width=width, heads=heads_for(width), mlp_width=mlp_width)
 
 
 def _resized(usual: Shape, parameters: float) -> Iterator[Shape]:
@@ -205,6 +228,11 @@ def _resized(usual: Shape, parameters: float) -> Iterator[Shape]:
         missing = parameters - replace(usual, layers=layers).parameters
         mlp_width = usual.mlp_width + missing / (3 * layers * usual.width)
         yield replace(usual, layers=layers, mlp_width=_aligned(max(usual.width, mlp_width), usual.width))
+
+
+def _rounded(value: float) -> float:
+    """To two significant digits, for the job file."""
+    return float(f"{value:.2g}")
 
 
 def _distance(one: float, other: float) -> float:

@@ -18,7 +18,7 @@ from shoal.utils.text import count
 SHAPE_KEYS = {
     "layers": "model.args.num_hidden_layers",
     "width": "model.args.hidden_size",
-    "head_width": "model.args.head_dim",
+    "heads": "model.args.num_attention_heads",
     "mlp_width": "model.args.intermediate_size",
 }
 """Field of `Shape` → its key."""
@@ -31,6 +31,8 @@ def recipe_for(given: Draft, shape: Shape, tokens: float | None = None) -> Recip
     """The recipe for `shape` and `tokens` (default: those that suit it), with whatever `given` has set already."""
     own = {field: number for field, key in SHAPE_KEYS.items() if (number := _number(given, key))}
     shape = replace(shape, vocab=_number(given, "model.args.vocab") or shape.vocab, **own)
+    if "heads" not in own:
+        shape = replace(shape, heads=scaling.heads_for(shape.width))
     window = _number(given, "data.sequence") or scaling.window_for(shape)
     tokens = tokens or scaling.tokens_for(shape)
     batch = _number(given, "batch.size") or scaling.batch_for(tokens, window)
@@ -41,13 +43,12 @@ def recipe_for(given: Draft, shape: Shape, tokens: float | None = None) -> Recip
 
 def set_model(draft: Draft, shape: Shape) -> None:
     start = "model.weights" if draft.has("model.weights") else "random weights"
-    draft.default("model.factory", PRETRAINING, f"Qwen3 with {count(shape.parameters)} parameters, from {start}")
-    draft.default(SHAPE_KEYS["layers"], shape.layers, "the depth, which grows with the width")
+    draft.default("model.factory", PRETRAINING, f"LFM2 with {count(shape.parameters)} parameters, from {start}")
+    draft.default(SHAPE_KEYS["layers"], shape.layers, "the depth; every second layer has attention")
     draft.default(SHAPE_KEYS["width"], shape.width, "the width")
     draft.default(SHAPE_KEYS["mlp_width"], shape.mlp_width, "the MLP's width, which completes the size")
-    draft.default(SHAPE_KEYS["head_width"], shape.head_width, "the width of an attention head")
-    draft.default("model.args.num_attention_heads", shape.heads, "they share the width")
-    heads = _number(draft, "model.args.num_attention_heads")
+    draft.default(SHAPE_KEYS["heads"], shape.heads, "they share the width")
+    heads = _number(draft, SHAPE_KEYS["heads"])
     draft.default("model.args.num_key_value_heads", heads, "one for each query head")
     draft.default("model.kernels", "fused", "faster operators for training all weights")
     if not draft.has("plan.fuse"):
@@ -64,11 +65,14 @@ def set_training(draft: Draft, recipe: Recipe) -> None:
     draft.default("run.steps", recipe.steps, length)
     draft.default("optimizer.name", "muon", "for the hidden matrices; AdamW trains the other parameters")
     if draft.source.value(("optimizer", "name")) == "muon":
-        draft.default("optimizer.lr", recipe.learning_rate, "it falls with the root of the width")
+        draft.default("optimizer.lr", recipe.learning_rate, "it falls as the width grows")
+        draft.default("optimizer.weight_decay", recipe.weight_decay, "of the matrices")
+        draft.default("optimizer.coefficients", "polar-express", "they orthogonalise more exactly")
         draft.default("optimizer.embedding_factor", scaling.EMBEDDING_FACTOR, "the embedding's rate over that")
         draft.default("optimizer.head_factor", scaling.HEAD_FACTOR, "the head's rate over that")
         draft.default("optimizer.betas", list(scaling.BETAS), "of AdamW")
-    draft.default("optimizer.weight_decay", scaling.WEIGHT_DECAY, "of the matrices")
+    else:
+        draft.default("optimizer.weight_decay", scaling.WEIGHT_DECAY, "of the matrices")
     draft.default("schedule.name", "linear", "the rates fall in a straight line")
     draft.default("schedule.decay", scaling.DECAY_SHARE, "over this share of the steps, at the end")
     draft.default("schedule.warmup", recipe.warmup, "steps")
