@@ -104,6 +104,16 @@ def test_a_new_model_continues_a_text_everywhere_and_becomes_a_chat_model(shoal:
     assert llama_cpp.complete(Path(written["gguf"]), question, 30, chat=True).strip() == f"{answer} {llama_cpp.END}"
 
 
+def test_a_new_model_is_fine_tuned_with_lora_on_packed_records(shoal: Shoal) -> None:
+    succeeds(shoal, "pretrain", "fish.jsonl", *SMALLEST, "--steps=8")
+    succeeds(shoal, "export", RUN, "--out=base")
+    write_records(Path("notes.jsonl"), [{"text": f"Fish {number}"} for number in range(120)])
+    settings = ("--set=model.adapt.name=lora", "--set=data.pack=true", "--set=data.sequence=32")
+    succeeds(shoal, "finetune", "base", "notes.jsonl", "--threads=1", "--steps=2", *settings)
+    assert tomllib.loads(Path("runs/notes/1/job.toml").read_text())["data"]["pack"] is True
+    assert "checked it on" in succeeds(shoal, "export", "runs/notes")
+
+
 def test_a_given_tokenizer_keeps_its_tokens_and_its_template_is_not_applied(shoal: Shoal) -> None:
     bpe = tokenizers.ByteLevelBPETokenizer()
     bpe.train_from_iterator([PROMPT + ENDING] * 2, vocab_size=280, special_tokens=["</s>"], show_progress=False)

@@ -39,7 +39,7 @@ LAUNCH_S = 20e-6
 (vllm-omni, pull request 6516) shows 5 µs in the call and over 30 µs between calls, which profiling inflates."""
 OPERATORS_PER_LAYER = 205
 """In a forward and backward pass of Llama with LoRA. ``benchmarks/operator_counts.py`` counts 192, and 220 in nf4."""
-OPERATORS_PER_NEW_LAYER = 107
+OPERATORS_PER_NEW_LAYER = 100
 """The same for the model of ``shoal pretrain``, which has no adapters, if it is not compiled."""
 
 

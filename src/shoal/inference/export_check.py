@@ -27,7 +27,7 @@ from shoal.data.packing import Packed
 from shoal.errors import Notice, UserError
 from shoal.inference.answer_weights import USABLE, Placement, TooLarge, Use, Weights, choose_placement
 from shoal.job import Job, published
-from shoal.models import dequantized, hugging_face, lean, vocabulary, weight_files
+from shoal.models import dequantized, hugging_face, lean, short_convolution, vocabulary, weight_files
 from shoal.models.build import Loss
 from shoal.models.compact import HALVES, compact
 from shoal.models.lean import head
@@ -266,6 +266,7 @@ def _loaded(draft: Draft, *, has_lean_head: bool) -> nn.Module:
                 mark_base_weight(parameter)
         vocabulary.avoid_copies(model)
         model = compact(model, "published")
+    short_convolution.install(model)  # or the records of a packed sample would see each other
     lean.apply(model, fused=False)
     if has_lean_head:
         head.install(model, 1.0)  # the logits of a long sample would take gigabytes
