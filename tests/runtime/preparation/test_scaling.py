@@ -52,16 +52,6 @@ def test_at_its_reference_the_recipe_is_that_of_nanochat() -> None:
     assert recipe.learning_rate * 0.2 * 768**0.5 == pytest.approx(0.02, rel=0.02)  # in its scale of Muon's update
 
 
-def test_only_narrow_models_depart_from_the_references_weight_decay() -> None:
-    narrow, reference, wide = (
-        stand_in(given(), recipe_for(given(), scaling.shape_for(size))).optimizer for size in (600e3, 135e6, 560e6)
-    )
-    assert reference.weight_decay == wide.weight_decay == 0.1
-    assert narrow.lr == pytest.approx(4 * reference.lr, rel=0.05)  # at an eighth of the width
-    assert narrow.weight_decay == pytest.approx(0.1 / 4)
-    assert {each.extra["coefficients"] for each in (narrow, reference, wide)} == {"polar-express"}
-
-
 @pytest.mark.parametrize(
     ("parameters", "settings", "minutes"),
     [

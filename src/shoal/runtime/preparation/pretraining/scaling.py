@@ -60,10 +60,8 @@ MOST_PASSES = 4
 LONG_RUN_EXPONENT = 0.383
 SHORT_RUN_EXPONENT = 0.8
 """The batch grows with the tokens to these powers, above and below the reference. A short run needs enough steps."""
-RATE = 0.0036
-WIDE_EXPONENT = 1 / 2
-NARROW_EXPONENT = 2 / 3
-"""The learning rate at the reference width. It falls with these powers of the width, above and below that."""
+RATE = 0.1
+"""The learning rate times the root of the width."""
 EMBEDDING_FACTOR = 14.0
 HEAD_FACTOR = 2.0
 BETAS = (0.65, 0.96)
@@ -144,17 +142,7 @@ class Recipe:
     def learning_rate(self) -> float:
         """That of the hidden matrices. Beyond the reference batch it grows with the root of the batch."""
         batch_factor = math.sqrt(max(1.0, self.tokens_per_step / REFERENCE_BATCH))
-        return _rounded(RATE * batch_factor * self._width_factor)
-
-    @property
-    def weight_decay(self) -> float:
-        """A narrow model loses as much of its weights in a step as the reference does, despite its higher rate."""
-        return _rounded(WEIGHT_DECAY / max(1.0, self._width_factor))
-
-    @property
-    def _width_factor(self) -> float:
-        ratio = REFERENCE_WIDTH / self.shape.width
-        return ratio ** (NARROW_EXPONENT if ratio > 1 else WIDE_EXPONENT)
+        return float(f"{RATE * batch_factor / math.sqrt(self.shape.width):.2g}")
 
     @property
     def warmup(self) -> int:
@@ -228,11 +216,6 @@ def _resized(usual: Shape, parameters: float) -> Iterator[Shape]:
         missing = parameters - replace(usual, layers=layers).parameters
         mlp_width = usual.mlp_width + missing / (3 * layers * usual.width)
         yield replace(usual, layers=layers, mlp_width=_aligned(max(usual.width, mlp_width), usual.width))
-
-
-def _rounded(value: float) -> float:
-    """To two significant digits, for the job file."""
-    return float(f"{value:.2g}")
 
 
 def _distance(one: float, other: float) -> float:

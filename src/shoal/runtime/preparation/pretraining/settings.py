@@ -65,14 +65,12 @@ def set_training(draft: Draft, recipe: Recipe) -> None:
     draft.default("run.steps", recipe.steps, length)
     draft.default("optimizer.name", "muon", "for the hidden matrices; AdamW trains the other parameters")
     if draft.source.value(("optimizer", "name")) == "muon":
-        draft.default("optimizer.lr", recipe.learning_rate, "it falls as the width grows")
-        draft.default("optimizer.weight_decay", recipe.weight_decay, "of the matrices")
+        draft.default("optimizer.lr", recipe.learning_rate, "it falls with the root of the width")
         draft.default("optimizer.coefficients", "polar-express", "they orthogonalise more exactly")
         draft.default("optimizer.embedding_factor", scaling.EMBEDDING_FACTOR, "the embedding's rate over that")
         draft.default("optimizer.head_factor", scaling.HEAD_FACTOR, "the head's rate over that")
         draft.default("optimizer.betas", list(scaling.BETAS), "of AdamW")
-    else:
-        draft.default("optimizer.weight_decay", scaling.WEIGHT_DECAY, "of the matrices")
+    draft.default("optimizer.weight_decay", scaling.WEIGHT_DECAY, "of the matrices")
     draft.default("schedule.name", "linear", "the rates fall in a straight line")
     draft.default("schedule.decay", scaling.DECAY_SHARE, "over this share of the steps, at the end")
     draft.default("schedule.warmup", recipe.warmup, "steps")
