@@ -6,7 +6,7 @@
 
 A row takes 2 to 15 minutes of one core. A miniature of 0.1 M parameters learns Python's source. `gpt` is the built-in
 GPT with Muon, at one machine's best rate, and `pretrain` is the job that `shoal pretrain` writes, with its own length
-or with `--tokens`. `distilgpt2` continues that model's pretraining on the same text, for 64 steps of 256 tokens at the
+or with `--steps`. `distilgpt2` continues that model's pretraining on the same text, for 64 steps of 256 tokens at the
 default rate of `shoal finetune`. Its group needs 12 GB of memory.
 
 The miniature stands in for 560 M parameters with steps of 2^20 tokens: a device takes the time that `shoal worth`
@@ -98,7 +98,7 @@ def cluster_text(gflops: Sequence[float], parameters: int) -> str:
     return "\n".join(lines) + "\n"
 
 
-def write_job(folder: Path, kind: str, tokens: int | None) -> None:
+def write_job(folder: Path, kind: str, steps: int | None) -> None:
     job = folder / "hosted.toml"
     if kind == "gpt":
         job.write_text(GPT_JOB)
@@ -111,7 +111,7 @@ def write_job(folder: Path, kind: str, tokens: int | None) -> None:
         words = ["finetune", MODEL, "source.txt", *as_flags(CONTINUED)]
     else:
         words = ["pretrain", "source.txt", "--size", str(PARAMETERS[kind]), "--set", "run.eval_batches=128"]
-        words += ["--tokens", str(tokens)] if tokens else []
+        words += ["--steps", str(steps)] if steps else []
     shoal(folder, *words, "--host", "--dry-run")
     (folder / "source.toml").rename(job)
 
@@ -161,7 +161,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("job", choices=PARAMETERS)
     parser.add_argument("groups", nargs="*", help="cards with counts, joined by +")
-    parser.add_argument("--tokens", type=int, help="for pretrain: the length of the run")
+    parser.add_argument("--steps", type=int, help="for pretrain: the length of the run, at the same batch")
     parser.add_argument("--seed", type=int, default=0, help="of all runs; each seed needs its own folder")
     parser.add_argument("--fine-tune", type=Path, metavar="RECORDS", help="for pretrain: GSM8K's test set")
     parser.add_argument("--keep", type=Path, help="a folder for the runs of one job; those in it are not repeated")
@@ -169,7 +169,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         folder = (options.keep or Path(scratch)).resolve()
         folder.mkdir(parents=True, exist_ok=True)
-        write_job(folder, options.job, options.tokens)
+        write_job(folder, options.job, options.steps)
         names = race(folder, PARAMETERS[options.job], options.groups, options.seed)
         for name in names if options.fine_tune else ():
             print(f"after fine-tuning, {name}: {fine_tuned(folder, name, options.fine_tune):.3f}", flush=True)
