@@ -1,22 +1,22 @@
 """The scaling rules of pretraining: from a number of parameters to a shape, a length, a batch and learning rates.
 
-From about 100 M parameters on they follow nanochat (commit 92d63d4). The rules for smaller models, and AdamW's
-settings, come from trials on a CPU with up to 2.6 M parameters. No GPU has run them.
+No GPU has run them. A change to the recipe must win at two sizes in trials on a CPU, and have published evidence at
+100 M parameters or more. docs/benchmarks.md has the result against nanochat.
 
-* From nanochat: the shape of large models, the tokens per parameter, the batch of long runs, Muon's rate and the
-  schedule.
-* From the trials: the extra layer, heads, windows and vocabularies of small models, the batch of short runs, and the
-  rates of the embedding and the head. A batch below the reference does not lower Muon's rate.
+* From nanochat (commit 92d63d4, 135 M parameters and more): the shape of large models, the tokens per parameter, the
+  batch of long runs, Muon's rate and the schedule.
+* From the trials, for smaller models: the extra layer, heads, windows and vocabularies, the batch of short runs, and
+  the rates of the embedding and the head. A batch below the reference does not lower Muon's rate.
+* The convolutions are those of the LFM2 report (arXiv:2511.23404, 350 M to 2.6 B). In plain torch, on novels and at
+  equal FLOPs, they lowered the loss by 0.063 at 0.3 M parameters (two seeds), and by 0.020 at 2.2 M (one seed). The
+  latter saves 11 % of the FLOPs, so the gain shrinks as models grow.
+* Muon's coefficients are those of "The Polar Express" (arXiv:2505.16932, GPT-2 with 124 M and 774 M).
 * The weight decay is that of "Muon is Scalable for LLM Training". The limit of four passes over a corpus is from
   "Scaling Data-Constrained Language Models".
 
-The rules were compared once with nanochat itself, on one EPYC thread and Python's standard library. No script repeats
-that. Both sides had the same windows, layers and heads, and the best of three rates. At 529 k parameters Shoal's loss
-was 3.194 and nanochat's 3.148; at 2.56 M they were 2.896 and 2.715. By extrapolation, Shoal needs 1.11 and 1.24 times
-the tokens for the same loss, and about the same time. The larger result is noisy: a rate between Shoal's two best gave
-3.076.
-
-Row normalisation in Muon, and clipping, each saved under 2 % of the tokens, so the recipe has neither.
+At 0.3 M parameters, these gained nothing clear: clipping, row normalisation in Muon, cautious weight decay, another
+momentum or warm-up, grouped keys, fewer layers and a fourth tap. Higher rates for narrow models gain one machine about
+0.01, but cost a group of eight 0.17.
 """
 
 from __future__ import annotations
