@@ -115,7 +115,7 @@ def test_short_windows_fill_a_pass(kernels: str, batch: dict[str, object], micro
 
 def test_muon_orthogonalises_offloaded_matrices_on_the_device(monkeypatch: pytest.MonkeyPatch) -> None:
     devices = []
-    monkeypatch.setattr(muon, "orthogonal", lambda matrix, _: devices.append(matrix.device.type) or torch.ones(2, 3))
+    monkeypatch.setattr(muon, "orthogonal", lambda matrix: devices.append(matrix.device.type) or torch.ones(2, 3))
     flat = nn.Parameter(torch.zeros(6))
     flat.grad = torch.ones(6)
     optimizer = make_optimizer(job_with("fused", optimizer={"name": "muon"}), flat, False, torch.device("meta"))

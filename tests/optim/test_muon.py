@@ -129,25 +129,7 @@ def test_singular_values_come_near_one(shape: tuple[int, int]) -> None:
     assert values.max() < 1.3 and values.min() > 0.3
 
 
-@pytest.mark.parametrize(("coefficients", "least", "most"), [("constant", 0.4, 0.7), ("polar-express", 0.8, 1.2)])
-def test_polar_express_reaches_smaller_singular_values(coefficients: str, least: float, most: float) -> None:
-    weight = nn.Parameter(torch.zeros(4))
-    weight.grad = torch.tensor([1.0, 0.0, 0.0, 0.0012])
-    optimizer = optim.build("muon", [weight], lr=1.0, weight_decay=0.0, options={"coefficients": coefficients})
-    optimizer.lay_out(weight, [(0, 2, 2)])
-    optimizer.step()
-    assert least < -weight[3] / (0.2 * 2**0.5) < most
-
-
-@pytest.mark.parametrize("rank", [1, 2, 3])
-def test_rounding_does_not_make_polar_express_overshoot(rank: int) -> None:
-    generator = torch.Generator().manual_seed(rank)
-    for _ in range(20):
-        matrix = torch.randn(24, rank, generator=generator) @ torch.randn(rank, 40, generator=generator)
-        assert torch.linalg.svdvals(orthogonal(matrix, "polar-express")).max() < 1.2
-
-
-@pytest.mark.parametrize("options", [{"momentum": 1.0}, {"steps": 3}, {"coefficients": "polar"}])
+@pytest.mark.parametrize("options", [{"momentum": 1.0}, {"steps": 3}])
 def test_what_it_refuses(options: dict[str, Any]) -> None:
     with pytest.raises(Exception, match="optimizer"):
         optim.build("muon", [nn.Parameter(torch.zeros(4))], lr=LR, weight_decay=0.0, options=options)

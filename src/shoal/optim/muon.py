@@ -3,9 +3,8 @@
     m <- mu m + (1 - mu) g;   u = (1 - mu) g + mu m
     W <- (1 - lr decay) W - lr 0.2 sqrt(max(rows, columns)) orthogonal(u)
 
-``orthogonal`` brings all singular values near 1 with five Newton-Schulz iterations in bfloat16. With the coefficients
-of Polar Express, the same work also reaches smaller ones. The scaling gives steps about the size of AdamW's, so a
-learning rate and weight decay tuned for AdamW carry over.
+``orthogonal`` brings all singular values near 1 with five Newton-Schulz iterations in bfloat16. The scaling gives steps
+about the size of AdamW's, so a learning rate and weight decay tuned for AdamW carry over.
 
 Hidden matrices are the weights of linear and convolutional layers, except depthwise convolutions over a sequence and
 the head, which is the output layer after the model's repeated blocks. A run says what it has found. Embeddings and the
@@ -16,13 +15,13 @@ worker. Use it with an algorithm that averages gradients or parameters, such as 
 `diloco`.
 
 Sources: Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024; "Muon is Scalable for LLM
-Training", 2025 (the update scale); Amsel et al., "The Polar Express", 2025.
+Training", 2025 (the update scale).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from pydantic import Field
@@ -32,18 +31,6 @@ from shoal.optim._common import Decay, Epsilon, OptimOptions, strategy_of
 
 ITERATION = 3.4445, -4.7750, 2.0315
 ITERATIONS = 5
-Coefficients = Literal["constant", "polar-express"]
-COEFFICIENTS: dict[Coefficients, Sequence[tuple[float, float, float]]] = {
-    "constant": (ITERATION,) * ITERATIONS,
-    "polar-express": (
-        (8.1566, -22.4833, 15.8788),
-        (4.0429, -2.8089, 0.5000),
-        (3.8917, -2.7725, 0.5061),
-        (3.2858, -2.3681, 0.4645),
-        (2.3465, -1.7098, 0.4232),
-    ),
-}
-"""Of each iteration's polynomial. Those of Polar Express include a margin of 2 % for rounding."""
 LIKE_ADAMW = 0.2
 """Approximate root mean square of an AdamW update."""
 TINY = 1e-7
@@ -58,7 +45,6 @@ class Options(OptimOptions):
     """
 
     momentum: Decay = Field(0.95, description="Momentum of hidden matrices.")
-    coefficients: Coefficients = Field("constant", description="Those of the orthogonalisation's five iterations.")
     betas: tuple[Decay, Decay] = (0.9, 0.999)
     eps: Epsilon = 1e-8
     embedding_factor: float = Field(1.0, gt=0, description="Learning rate of embeddings, as a multiple of `lr`.")
@@ -82,11 +68,9 @@ class Muon(optim.Optimizer):
         eps: float,
         embedding_factor: float = 1.0,
         head_factor: float = 1.0,
-        coefficients: Coefficients = "constant",
     ) -> None:
         defaults = {"lr": lr, "weight_decay": weight_decay, "momentum": momentum, "betas": betas, "eps": eps}
         super().__init__(params, defaults | {"embedding_factor": embedding_factor, "head_factor": head_factor})
-        self._coefficients: Coefficients = coefficients
         self._matrices: dict[Tensor, list[tuple[int, int, int]]] = {}
         self._roles: dict[Tensor, list[tuple[int, int, str]]] = {}
         self._device: torch.device | None = None
@@ -129,7 +113,7 @@ class Muon(optim.Optimizer):
                 mean.lerp_(g[start:end], 1 - group["momentum"])
                 ahead = g[start:end].lerp(mean, group["momentum"]).view(rows, columns)
                 length = group["lr"] * LIKE_ADAMW * max(rows, columns) ** 0.5
-                direction = orthogonal(ahead.to(self._device), self._coefficients).to(p.device)
+                direction = orthogonal(ahead.to(self._device)).to(p.device)
                 p[start:end].view(rows, columns).add_(direction, alpha=-length)
 
 
@@ -155,13 +139,14 @@ def _adamw(p: Tensor, g: Tensor, state: dict[str, Any], where: slice, group: dic
     p.addcdiv_(mean, root, value=-factor * group["lr"] / (1 - beta1**steps))
 
 
-def orthogonal(matrix: Tensor, coefficients: Coefficients = "constant") -> Tensor:
+def orthogonal(matrix: Tensor) -> Tensor:
     """A matrix with the singular vectors of `matrix`, and singular values between about 0.7 and 1.2."""
+    a, b, c = ITERATION
     x = matrix.bfloat16()
     if tall := x.shape[0] > x.shape[1]:
         x = x.T
     x = x / x.norm().clamp(min=TINY)
-    for a, b, c in COEFFICIENTS[coefficients]:
+    for _ in range(ITERATIONS):
         square = x @ x.T
         x = torch.addmm(x, torch.addmm(square, square, square, beta=b, alpha=c), x, beta=a)
     return (x.T if tall else x).to(matrix.dtype)

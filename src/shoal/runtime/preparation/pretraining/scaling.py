@@ -10,13 +10,12 @@ No GPU has run them. A change to the recipe must win at two sizes in trials on a
 * The convolutions are those of the LFM2 report (arXiv:2511.23404, 350 M to 2.6 B). In plain torch, on novels and at
   equal FLOPs, they lowered the loss by 0.063 at 0.3 M parameters (two seeds), and by 0.020 at 2.2 M (one seed). The
   latter saves 11 % of the FLOPs, so the gain shrinks as models grow.
-* Muon's coefficients are those of "The Polar Express" (arXiv:2505.16932, GPT-2 with 124 M and 774 M).
 * The weight decay is that of "Muon is Scalable for LLM Training". The limit of four passes over a corpus is from
   "Scaling Data-Constrained Language Models".
 
 At 0.3 M parameters, these gained nothing clear: clipping, row normalisation in Muon, cautious weight decay, another
-momentum or warm-up, grouped keys, fewer layers and a fourth tap. Higher rates for narrow models gain one machine about
-0.01, but cost a group of eight 0.17.
+momentum or warm-up, grouped keys, fewer layers and a fourth tap. The coefficients of Polar Express gained 0.004, and
+nothing at 0.6 M. Higher rates for narrow models gain one machine about 0.005, but cost a group of eight 0.17.
 """
 
 from __future__ import annotations

@@ -66,7 +66,6 @@ def set_training(draft: Draft, recipe: Recipe) -> None:
     draft.default("optimizer.name", "muon", "for the hidden matrices; AdamW trains the other parameters")
     if draft.source.value(("optimizer", "name")) == "muon":
         draft.default("optimizer.lr", recipe.learning_rate, "it falls with the root of the width")
-        draft.default("optimizer.coefficients", "polar-express", "they orthogonalise more exactly")
         draft.default("optimizer.embedding_factor", scaling.EMBEDDING_FACTOR, "the embedding's rate over that")
         draft.default("optimizer.head_factor", scaling.HEAD_FACTOR, "the head's rate over that")
         draft.default("optimizer.betas", list(scaling.BETAS), "of AdamW")
