@@ -21,7 +21,7 @@ PAIRS = {
 }
 """Device → the worth of two of them at each of the `UPLINKS`."""
 ADAPTERS = {"T4": {16: 14.1}, "RTX 4090": {4: 3.90, 8: 6.90}}
-ALL_WEIGHTS = {"RTX 3060": {16: 10.5, 32: 13.1}, "RTX 4090": {8: 5.44}}
+ALL_WEIGHTS = {"RTX 3060": {16: 10.5, 32: 13.1}, "RTX 4090": {8: 4.00}}
 """Card → members → their worth."""
 COLOURS = {"CPU": "C0", "T4": "C1", "RTX 3060": "C2", "RTX 4090": "C3"}
 
