@@ -5,12 +5,11 @@
 Two miniatures of LFM2 take steps of 3,072 tokens on one thread. All sides use plain SGD, so that the optimizer hardly
 counts, and take turns in one process. The figures are medians of the process's CPU time, without the first two steps.
 
-Results on one EPYC thread, in milliseconds:
+Results on one EPYC thread without bfloat16, in milliseconds:
 
-                            bfloat16               float32
-                            Shoal  transformers    Shoal  transformers
-    3 layers of width 96    97     163             170    171
-    4 layers of width 192   264    364             662    709
+                            Shoal  transformers
+    3 layers of width 96    267    276
+    4 layers of width 192   1044   1115
 """
 
 from __future__ import annotations

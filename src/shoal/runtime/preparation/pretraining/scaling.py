@@ -13,9 +13,9 @@ No GPU has run them. A change to the recipe must win at two sizes in trials on a
 * The weight decay is that of "Muon is Scalable for LLM Training". The limit of four passes over a corpus is from
   "Scaling Data-Constrained Language Models".
 
-At 0.3 M parameters, these gained nothing clear: clipping, row normalisation in Muon, cautious weight decay, another
-momentum or warm-up, grouped keys, fewer layers and a fourth tap. The coefficients of Polar Express gained 0.004, and
-nothing at 0.6 M. Higher rates for narrow models gain one machine about 0.005, but cost a group of eight 0.17.
+On miniatures, these gained nothing clear: clipping, row normalisation in Muon, cautious weight decay, another
+momentum or warm-up, grouped keys, fewer layers and a fourth tap. The coefficients of Polar Express gained 0.004 at 0.3 M,
+and nothing at 0.6 M. Higher rates for narrow models gain one machine about 0.005, but cost a group of eight 0.17.
 """
 
 from __future__ import annotations
