@@ -14,8 +14,8 @@ No GPU has run them. A change to the recipe must win at two sizes in trials on a
   "Scaling Data-Constrained Language Models".
 
 On miniatures, these gained nothing clear: clipping, row normalisation in Muon, cautious weight decay, another
-momentum or warm-up, grouped keys, fewer layers and a fourth tap. The coefficients of Polar Express gained 0.004 at 0.3 M,
-and nothing at 0.6 M. Higher rates for narrow models gain one machine about 0.005, but cost a group of eight 0.17.
+momentum or warm-up, grouped keys, fewer layers and a fourth tap. The coefficients of Polar Express gained 0.004 at
+0.3 M, and nothing at 0.6 M. Higher rates for narrow models gain one machine about 0.005, but cost eight members 0.17.
 """
 
 from __future__ import annotations
