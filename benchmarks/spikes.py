@@ -12,7 +12,7 @@ deltas. It fails unless each run ends within 2 % of the undisturbed held-out los
 `alarms` fine-tunes that miniature with ten seeds for each of four noisy tasks, and pretrains on a corpus that is sorted
 by subject. It fails if any run returns to a checkpoint.
 
-Results, simulated, with one seed for each spike: the eight runs end at 0.999 to 1.004 times the undisturbed loss of
+Results, simulated, with one seed for each spike: the eight runs end at 0.997 to 1.005 times the undisturbed loss of
 the same members, after one return and 221 to 232 steps. None of the 50 runs of `alarms` returns. Rewards are not
 judged, so GRPO could return only after gradients that are not finite.
 """
@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from all_weights_groups import FASTER, PACKAGES, STEP_S, cluster_text
+from all_weights_groups import FASTER, PACKAGES, cluster_text, step_s
 from worth import as_flags
 
 from shoal.cli.main import main as command
@@ -44,6 +44,8 @@ SPIKES = {"code": ((90, 30.0), (110, 1e3), (110, 1e25)), "sums": ((90, 40.0),)}
 """Text → the first step and the factor of each spike."""
 COMMON = ("run.precision=float32", "run.threads=1", "run.sample=0", "run.eval_every=0")
 PRETRAINING = (*COMMON, "run.checkpoint_every=20", "run.eval_batches=128", "data.sequence=32", "batch.size=32")
+QWEN3 = ("model.factory=shoal.models.pretraining:qwen3", "model.args.head_dim=32")
+"""The classifier's base, since transformers has no classifier for LFM2."""
 REWARD = """\
 def digits(completions, **columns):
     return [float(sum(map(str.isdigit, str(text)))) for text in completions]
@@ -110,7 +112,7 @@ def spikes() -> bool:
     for text, cases in SPIKES.items():
         write_job(f"{text}.txt")
         alone = simulated(text, [1.0])[-1]
-        gflops = alone["seconds"] / (STEPS * STEP_S["4090"] / FASTER)
+        gflops = alone["seconds"] / (STEPS * step_s("4090") / FASTER)
         for members in (1, 6):
             undisturbed = alone if members == 1 else simulated(text, [gflops] * members)[-1]
             for first, times in cases:
@@ -143,7 +145,7 @@ def noisy_jobs(problems: Sequence[dict[str, str]]) -> dict[str, list[str]]:
     sampled = as_flags(("grpo.max_tokens=4", "batch.size=8", "run.steps=30"))
     return {
         "answers": ["finetune", "./base", "answers.jsonl", *single],
-        "labels": ["finetune", "./base", "labels.jsonl", *single],
+        "labels": ["finetune", "./qwen3", "labels.jsonl", *single],
         "pairs": ["finetune", "./base", "pairs.jsonl", *as_flags(("batch.size=2", "run.steps=100"))],
         "prompts": ["finetune", "./base", "prompts.jsonl", "--reward", "scores.py:digits", *sampled],
     }
@@ -151,8 +153,11 @@ def noisy_jobs(problems: Sequence[dict[str, str]]) -> dict[str, list[str]]:
 
 def alarms(problems: Sequence[dict[str, str]]) -> bool:
     base = as_flags((*COMMON, "data.sequence=256", "batch.size=8"))
-    shoal("pretrain", "sums.txt", "--size", str(PARAMETERS), "--steps", str(STEPS), *base, "--runs", "base-run")
-    shoal("export", "base-run/sums", "--out", "base")
+    for name, settings in (("base", ()), ("qwen3", QWEN3)):
+        size = "--size", str(PARAMETERS), "--steps", str(STEPS)
+        shoal("pretrain", "sums.txt", *size, *base, *as_flags(settings), "--runs", f"{name}-run")
+        shoal("export", f"{name}-run/sums", "--out", name)
+        Path("sums.toml").unlink()
     for words in (jobs := noisy_jobs(problems)).values():
         shoal(*words, *as_flags(COMMON), "--dry-run")
     write_job("code.txt", "sums.txt")

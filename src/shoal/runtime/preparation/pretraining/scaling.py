@@ -8,8 +8,8 @@ No GPU has run them. A change to the recipe must win at two sizes in trials on a
 * From the trials, for smaller models: the extra layer, heads, windows and vocabularies, the batch of short runs, and
   the rates of the embedding and the head. A batch below the reference does not lower Muon's rate.
 * The convolutions are those of the LFM2 report (arXiv:2511.23404, 350 M to 2.6 B). In plain torch, on novels and at
-  equal FLOPs, they lowered the loss by 0.063 at 0.3 M parameters (two seeds), and by 0.020 at 2.2 M (one seed). The
-  latter saves 11 % of the FLOPs, so the gain shrinks as models grow.
+  equal FLOPs, they lowered the loss by 0.063 at 0.3 M parameters (two seeds), and by 0.020 at 2.2 M (one seed). They
+  save about 19 % and 11 % of the FLOPs, so the gain shrinks as models grow.
 * The weight decay is that of "Muon is Scalable for LLM Training". The limit of four passes over a corpus is from
   "Scaling Data-Constrained Language Models".
 
