@@ -58,7 +58,7 @@ def test_members_with_tiny_shares_hardly_count():
 def test_the_inner_optimizer_forgets_sooner_only_under_outer_momentum():
     muon = {"betas": (0.9, 0.99), "momentum": 0.95, "eps": 1e-8}
     assert inner_options(muon, 0.0) == {"betas": (0.9, 0.99), "momentum": 0.95}
-    assert inner_options(muon, 0.6) == {"betas": (0.5, 0.99), "momentum": 0.8}
+    assert inner_options(muon, 0.6) == {"betas": (0.5, 0.99), "momentum": 0.7}
     assert inner_options({"betas": (0.2, 0.99)}, 0.6) == {"betas": (0.2, 0.99)}
 
 

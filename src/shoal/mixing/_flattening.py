@@ -55,10 +55,10 @@ class Tiles:
         for start, rows, columns, gain in tiles_of(chunk, side, period):
             self._starts[rows, columns, gain].append(start)
 
-    def flatten(self, values: Tensor, device: torch.device) -> None:
-        """Tiles of one shape are computed together, on `device`."""
+    def flatten(self, values: Tensor, device: torch.device, share: float = 1.0) -> None:
+        """Tiles of one shape are computed together, on `device`. They get this `share` of their gain beyond 1."""
         for alike, gain in self._views(values):
-            flat = flattened(torch.stack(alike).to(device), gain)
+            flat = flattened(torch.stack(alike).to(device), 1 + share * (gain - 1))
             copy_each(alike, [*flat.contiguous().to(values.device)])
 
     def scale(self, values: Tensor, factor: float) -> None:

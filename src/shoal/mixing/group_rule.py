@@ -41,7 +41,9 @@ LONGEST_MEMORY = 10.0
 MOST_STRIDE = 16
 """The most of the job's steps that a group takes at once."""
 INNER_BETA = 0.5
-INNER_MUON_MOMENTUM = 0.8
+INNER_MUON_MOMENTUM = 0.7
+UNDECAYED = 0.2
+"""The share of the schedule's decay that Muon's members leave out. Their mean has removed that much noise already."""
 HIGHEST_SECOND_BETA = 0.999
 FLATTENED_DECAY = 2.5
 """Flattening lengthens the weight decay in a delta about so many times."""
@@ -101,6 +103,11 @@ def vector_lr_factor(options: Mapping[str, Any], parts: float) -> float:
     Beside Muon's matrices, they overshoot with the `gain`.
     """
     return 1 / gain(parts) if _is_muon(options) else 1.0
+
+
+def inner_rate(options: Mapping[str, Any], scheduled: float, highest: float) -> float:
+    """The rate after the warm-up, under outer momentum, where one machine has the `scheduled` one."""
+    return scheduled + UNDECAYED * (highest - scheduled) if _is_muon(options) else scheduled
 
 
 def inner_options(options: Mapping[str, Any], momentum: float, parts: float = 1) -> dict[str, Any]:

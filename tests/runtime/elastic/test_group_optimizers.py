@@ -40,7 +40,22 @@ def test_muons_settings_follow_the_group_through_resumes(make_job, monkeypatch, 
     members.run(cluster.peers)
     members.with_job(make_job(*MUON, "run.steps=12")).run(cluster.peers)
     members.with_job(make_job(*MUON, "run.steps=14")).run(cluster.peers[:1])
-    in_group = 1 / gain(MEMBERS), 0.1 / FLATTENED_DECAY / gain(MEMBERS), 0.8, 0.0
+    in_group = 1 / gain(MEMBERS), 0.1 / FLATTENED_DECAY / gain(MEMBERS), 0.7, 0.0
     assert settings[5] == pytest.approx(in_group)
     assert settings[11] == pytest.approx(in_group)
     assert settings[13] == pytest.approx((1.0, 0.1, 0.95, 0.9))
+
+
+def test_the_rate_of_muons_members_decays_by_a_fifth_less(make_job, monkeypatch, tmp_path):
+    def recording(trainer, t):
+        prepare(trainer, t)
+        rates[t] = next(block for block in trainer.blocks if block.spec.decay).lr
+
+    rates = {}
+    prepare = Trainer._prepare_step
+    monkeypatch.setattr(Trainer, "_prepare_step", recording)
+    monkeypatch.setattr("shoal.mixing.prices.steps_per_exact_step", lambda *_, **__: 1.0)
+    cluster = homes(MEMBERS, FAST)
+    job = make_job(*MUON, "run.steps=6", "schedule={name='linear', warmup=0, floor=0.0}")
+    Members(job, plan_of(job), cluster, tmp_path).run(cluster.peers)
+    assert rates[5] / rates[0] == pytest.approx(0.2)

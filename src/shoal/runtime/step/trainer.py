@@ -23,6 +23,7 @@ from shoal.mixing.capabilities import EarlyHead
 from shoal.mixing.group_rule import (
     DECOUPLED_OPTIMIZERS,
     inner_options,
+    inner_rate,
     is_adaptive_optimizer,
     lr_factor,
     vector_lr_factor,
@@ -224,8 +225,14 @@ class Trainer:
         for stage in self.pipeline.stages.values():
             stage.watch.begin()
         for block in self._blocks.values():
-            rate = self._rate(t) * self._lr_factors.get(block, 1.0)
-            block.lr = rate * lr_multiplier(mixing_of(self.mixing, block))
+            mixing = mixing_of(self.mixing, block)
+            block.lr = self._rate_under(mixing, block, t) * self._lr_factors.get(block, 1.0) * lr_multiplier(mixing)
+
+    def _rate_under(self, mixing: Mixing, block: Block, t: int) -> float:
+        job = self.pipeline.job
+        if t < job.schedule.warmup or not adaptive.momentum_of(mixing) or not is_adaptive_optimizer(job.optimizer.name):
+            return self._rate(t)
+        return inner_rate(block.optimizer_options, self._rate(t), job.optimizer.lr * self.returns.rate)
 
     def _suit_optimizers(self) -> None:
         """Suit the optimizers to this epoch's group. They may come from an epoch with another."""
