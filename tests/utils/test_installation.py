@@ -72,3 +72,9 @@ def test_a_torch_without_cuda_is_reported_before_the_download(tmp_path, monkeypa
     (tmp_path / "job.toml").write_text('model.pretrained = "owner/model"')
     with pytest.warns(Notice, match='pip uninstall "torch"'), pytest.raises(KeyboardInterrupt):
         prepare(tmp_path / "job.toml", runs=tmp_path)
+
+
+def test_the_extras_of_the_guides_read_datasets_on_the_hub_and_serve():
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    assert '".[hf,open]"' in (ROOT / "README.md").read_text(encoding="utf-8")
+    assert {*extras["datasets"], *extras["parquet"], *extras["serve"]} <= {*extras["hf"], *extras["open"]}
