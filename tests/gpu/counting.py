@@ -60,7 +60,9 @@ class Counting(DispatchMode):
         if func.is_view or name in ALLOCATIONS or all(t.is_cpu for t in (*inputs, *outputs) if isinstance(t, Tensor)):
             return result
         _count([*outputs, *(outputs if name in GATHERS else inputs[name == "copy_" :])])
-        counts["synchronisations"] += name in WAITS or any(isinstance(t, Tensor) and t.is_cpu for t in outputs)
+        has_host = any(isinstance(t, Tensor) and t.is_cpu for t in (*outputs, *(inputs if name == "copy_" else ())))
+        is_asynchronous = kwargs.get("non_blocking") or (name == "copy_" and args[2:] == (True,))
+        counts["synchronisations"] += name in WAITS or (has_host and not is_asynchronous)
         return result
 
 

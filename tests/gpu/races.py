@@ -25,6 +25,7 @@ from torch.cuda import _sanitizer as sanitizer
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from gpu.places import CARD, Place, Places
+from shoal.memory import _place, _shuttle
 from shoal.transport import reader
 from shoal.transport.frame import blank
 
@@ -212,6 +213,9 @@ class WatchedGpu:
         finally:
             self._here.stream = before
 
+    def unlock(self, tensors: list[Tensor]) -> None:
+        """Nothing is pinned."""
+
     def locked(self, nbytes: int) -> Tensor:
         return torch.empty(nbytes, dtype=torch.uint8)
 
@@ -242,6 +246,8 @@ def watched() -> Iterator[list[str]]:
         for name, module in list(sys.modules.items()):
             if name.startswith("shoal.") and hasattr(module, "gpu_of"):
                 patch.setattr(module, "gpu_of", lambda device: gpu)
+        patch.setattr(_place, "pinnable_bytes", lambda: 0)
+        patch.setattr(_shuttle, "use_on_current_stream", lambda tensor: gpu.take([tensor]))
         patch.setattr(sanitizer, "traceback", SimpleNamespace(StackSummary=_Stack, walk_stack=traceback.walk_stack))
         patch.setattr(reader, "blank", lambda header, payload, *, pin, limits: blank(header, payload, limits=limits))
         gpu.select()

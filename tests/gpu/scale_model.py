@@ -28,9 +28,11 @@ from shoal.cluster import cards
 from shoal.compress import _device
 from shoal.core import costs, rows
 from shoal.core.graph import fake_tensors
+from shoal.core.state import packing, transfer
 from shoal.inference import answer_memory
 from shoal.job import job as jobs
 from shoal.memory import _place, _saved
+from shoal.mixing import _delta_messages, _undo_log, agreed
 from shoal.models import batching, quantize, stored, weight_files
 from shoal.models.lean import head
 from shoal.planners import overhead
@@ -64,6 +66,16 @@ PRETRAINING = {
     "data.sequence": 2048 // NARROWER,
 }
 """The model of ``shoal pretrain --size 560M``. It keeps half of its 17 layers, since it has little memory to spare."""
+LARGE_SCALE = NARROWER**2
+LARGE = {
+    "model.args.hidden_size": 2048 // NARROWER,
+    "model.args.intermediate_size": 5120 // NARROWER,
+    "model.args.num_hidden_layers": 28,
+    "model.args.num_attention_heads": 16,
+    "model.args.vocab": 32768 // NARROWER,
+    "data.sequence": 2048 // NARROWER,
+}
+"""That of ``--size 1.5B``, with all its layers."""
 LOG = "memory.jsonl"
 CONTEXT_BYTES = 550e6
 """What a process takes of a GPU's memory beside its tensors."""
@@ -80,13 +92,21 @@ _SIZES = {
     overhead: ["MINIATURE", "TORCH_BYTES", "TRANSFORMERS_BYTES", "KERNEL_BYTES", "CONTEXT_BYTES", "DRIVER_BYTES"],
     cgroups: ["MACOS_BYTES"],
     costs: ["MAPPED_BYTES"],
+    packing: ["MEMORY_BYTES"],
+    _undo_log: ["LARGE_MODEL"],
     devices: ["WSL_PINNED_BYTES"],
     fake_tensors: ["LARGE_BYTES"],
     local: ["MAIN_STEP_BYTES"],
     needs: ["MODEST_BYTES", "SMALL_GPU_BYTES"],
 }
 """Constants that shrink like the weights, by their module."""
-_MATRICES = {stored: ["GPU_TILE"], weight_files: ["SLICE"]}
+_MATRICES = {
+    agreed: ["SLAB"],
+    transfer: ["CHUNK"],
+    _delta_messages: ["BATCH_ELEMENTS"],
+    stored: ["GPU_TILE"],
+    weight_files: ["SLICE"],
+}
 """Those that shrink like one matrix."""
 _LENGTHS = {
     _place: ["LARGE"],

@@ -47,6 +47,8 @@ WIDENED = {"cross_entropy_loss", "nll_loss", "mse_loss"}
 """Operators that autocast runs in 16 bits, and in float32, as it does on a CPU."""
 INDEXING = {"index", "index_put_", "_index_put_impl_"}
 """Their indices, the second argument, may be on the host."""
+PRODUCTS = {"mm", "addmm", "bmm"}
+"""With 16-bit operands they add up in float32, as on a GPU. Some CPUs would take thirty times as long otherwise."""
 TRANSFERS = {"copy_", "empty", "empty_strided"}
 """`torch.tensor` calls these past all dispatch modes."""
 
@@ -253,6 +255,8 @@ def _kernel(op: Any, *args: Any, **kwargs: Any) -> Any:
         return original if original.shape == result.shape else _point(original, result)
 
     args, kwargs = _mapped(lower, (args, kwargs))
+    if name in PRODUCTS and not kwargs.keys() - {"alpha", "beta"} and args[0].itemsize == 2:
+        return lift(op(*(operand.float() for operand in args), **kwargs).to(args[0].dtype))
     has_numbers = any(not isinstance(args[index], Tensor) for index in _tensor_positions(op) if index < len(args))
     return _mapped(lift, (op.overloadpacket if has_numbers else op)(*args, **kwargs))
 

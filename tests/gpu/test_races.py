@@ -59,9 +59,11 @@ SMALL = (
     "run.sample=0",
 )
 GOSSIP = 'mixing={name="gossip", bucket="8 KiB", topology="ring"}'
+DELTAS = 'mixing={name="adaptive", bucket="8 KiB", period=1, momentum=0.5}'
 JOBS = {
     "pipeline": ('plan={name="even", recompute=true}',),
     "all-reduce": (),
+    "lean": ('optimizer.name="muon"', 'memory={name="lean", offload_weights=true}', DELTAS, "batch.micro=1"),
     "gossip": (GOSSIP,),
     "choco": ('mixing={name="choco", topology="ring", codec="top-k/0.1"}',),
     "power-sgd": ('mixing={name="power-sgd"}',),

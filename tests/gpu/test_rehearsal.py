@@ -279,13 +279,12 @@ def test_unequal_machines_train_together(inputs, machines, started, monkeypatch,
 
 PRETRAINING_STEPS = 14
 COMPILING = "compiling the model's blocks, which may take a minute"
-OFFLOADED = "the model's blocks run uncompiled: they are offloaded"
 
 
-def pretraining_words(folder, *settings):
+def pretraining_words(folder, *settings, model=scale_model.PRETRAINING):
     """Those of the command. A step has fewer micro-batches than the real one, which changes no memory."""
     (folder / "text.txt").write_text("".join(f"{n} times {n % 13} is {n * (n % 13)}\n" for n in range(20_000)))
-    own = [f"{key}={value}" for key, value in scale_model.PRETRAINING.items()]
+    own = [f"{key}={value}" for key, value in model.items()]
     own += ["run.threads=1", "run.log_every=1", "run.eval_batches=2", "run.sample=2"]
     own += ["plan.fuse_time=0 s", f"mixing.bucket={USUAL_BUCKET // scale_model.NARROWER**2} B"]
     dial = ["--size", 560_000_000 // scale_model.PRETRAINING_SCALE, "--tokenizer", "bytes"]
@@ -307,7 +306,7 @@ def check_pretraining(reports, entries, note):
 
 @pytest.mark.slow
 def test_an_rtx_3060_pretrains_alone(tmp_path):
-    """As with the real shapes, all state stays on the card, and the blocks are checkpointed and compiled."""
+    """As with the real shapes, the state is lean, and the blocks are compiled and not checkpointed."""
     home = Home(tmp_path, "3060-16", scale_model.PRETRAINING_SCALE)
     try:
         out, _ = home.run(*pretraining_words(tmp_path, "batch.size=4"), "--steps", PRETRAINING_STEPS)
@@ -315,13 +314,13 @@ def test_an_rtx_3060_pretrains_alone(tmp_path):
         home.programs[0].kill()
     *reports, summary = map(json.loads, out.splitlines())
     assert summary["status"] == "done"
-    assert load(tmp_path / "runs/text/1/job.toml").plan.recompute
+    assert not load(tmp_path / "runs/text/1/job.toml").plan.recompute
     check_pretraining(reports, home.entries(), COMPILING)
 
 
 @pytest.mark.slow
 def test_two_rtx_3060_pretrain_with_streamed_deltas(machines, started, monkeypatch):
-    """Their state is offloaded. They use the outer momentum and the owners of a larger group, which take memory."""
+    """Their state is lean. They use the outer momentum and the owners of a larger group, which take memory."""
     monkeypatch.delenv("SHOAL_DEVICE", raising=False)
     host = "3060-32"
     friend = "3060-windows"
@@ -345,7 +344,7 @@ def test_two_rtx_3060_pretrain_with_streamed_deltas(machines, started, monkeypat
         assert program.returncode == 130, err
         reports[name] += map(json.loads, out.splitlines()[:-1])
         assert any(report.get("received_bytes") for report in reports[name])
-        check_pretraining(reports[name], homes[name].entries(), OFFLOADED)
+        check_pretraining(reports[name], homes[name].entries(), COMPILING)
 
 
 def read(program, reports, kind, count):

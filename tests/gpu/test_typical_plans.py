@@ -1,4 +1,4 @@
-"""The plans for the real shapes of 8B and 560M models on typical machines, and who can join whom. No weights exist."""
+"""The plans for the real shapes of models on typical machines, and who can join whom. No weights exist."""
 
 import os
 import re
@@ -15,8 +15,12 @@ from shoal.core.graph.fake_tensors import has_fake_parameters
 from shoal.core.loading import with_steps
 from shoal.core.plan import Plan
 from shoal.core.rows import passes_per_step
+from shoal.core.streaming import has_lean_state, offloads_weights
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.planners._estimate import estimate
+from shoal.planners._protocol import Draft as PlanDraft
+from shoal.planners._protocol import Stage
 from shoal.runtime.members.fitting import TooSmall, fitted
 from shoal.runtime.members.needs import needs_text
 from shoal.runtime.preparation import finetuning, holding, slots
@@ -27,13 +31,23 @@ from shoal.runtime.preparation.defaults import open_defaults
 from shoal.runtime.preparation.precision import with_members_precision, with_precision
 from shoal.runtime.preparation.pretraining import scaling
 from shoal.runtime.preparation.pretraining import settings as pretraining
+from shoal.runtime.preparation.resources import LAUNCHER_BYTES
 from shoal.utils import registry
 from shoal.utils.files import Source
+from shoal.utils.units import whole_count
 
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("typical plans")]
 
 GUIDE = Path(__file__).parents[2] / "docs/reference/platforms.md"
 CASES = [*((name, False) for name in typical.MACHINES), ("3060-32", True), ("mac-16", False)]
+PRETRAINING_CASES = [
+    ("560M", "3060-16", False),
+    ("560M", "3060-32", True),
+    ("560M", "4090", True),
+    ("1.5B", "3060-32", True),
+    ("1.5B", "4090", True),
+    ("3B", "4090-64", True),
+]
 
 
 @contextmanager
@@ -172,37 +186,87 @@ def recipe():
     return pretraining.recipe_for(Draft(Source(raw={})), scaling.shape_for(560e6))
 
 
-def pretraining_row(recipe, name, hosted):
-    machine = typical.MACHINES[name]
+@dataclass
+class Pretraining:
+    """`main_bytes` counts the worker's offloaded tensors and its process, and the launcher."""
+
+    job: Job
+    plan: Plan
+    main_bytes: float
+    step_s: float
+
+    @property
+    def segment(self):
+        (segment,) = self.plan.routes[0].segments
+        return segment
+
+
+def pretraining_on(machine, size, hosted):
+    recipe = pretraining.recipe_for(Draft(Source(raw={})), scaling.shape_for(size))
     job = pretraining.stand_in(Draft(Source(raw={})), recipe)
     with on(machine) as cluster:
         job = (
             with_members_precision(open_defaults(job)) if hosted else with_precision(job, cluster, [slots.Slot.here()])
         )
         fit = fit_checked(job, cluster, hosted=hosted)
-    (segment,) = fit.plan.routes[0].segments
     (device,) = cards.homes(
         machine.cards, 2.5e6, layers=recipe.shape.layers, operators=cards.OPERATORS_PER_NEW_LAYER
     ).devices
-    cells = [
-        machine.title,
-        "with friends" if hosted else "alone",
-        "on the card" if segment.memory == "resident" else "streamed",
-        str(fit.job.batch.micro),
-        "checkpointed" if segment.recompute else "kept",
-        f"{fit.plan.costs.memory_bytes / 1e9:.1f}",
-        f"{Replica(fit.job, fit.plan, replace(device, name='worker'), 1.0).seconds(recipe.batch):.0f}",
-    ]
     flops = (fit.plan.costs.forward_flops + fit.plan.costs.backward_flops) * recipe.batch
     assert flops == pytest.approx(recipe.flops_per_step, rel=0.03)
+    problem = fit.problem
+    score = estimate(problem, PlanDraft(routes=((recipe.batch, (Stage("worker", (0,)),)),), micro=problem.micro))
+    main_bytes = score.stays["worker"].beneath + problem.overhead.beside_gpu + LAUNCHER_BYTES
+    step_s = Replica(fit.job, fit.plan, replace(device, name="worker"), 1.0).seconds(recipe.batch)
+    return Pretraining(fit.job, fit.plan, main_bytes, step_s)
+
+
+@pytest.fixture(scope="module")
+def pretrainings():
+    machines = typical.MACHINES | {"4090-64": typical.Machine("RTX 4090, 64 GB", ("RTX 4090",), 64, 58)}
+    with resolution.resolving():
+        return {
+            (size, name, hosted): (machines[name], pretraining_on(machines[name], whole_count(size), hosted))
+            for size, name, hosted in PRETRAINING_CASES
+        }
+
+
+def pretraining_row(size, hosted, machine, run):
+    cells = [
+        size,
+        machine.title,
+        "with friends" if hosted else "alone",
+        "main memory" if offloads_weights(run.segment) else "card",
+        str(run.job.batch.micro) + ", checkpointed" * run.segment.recompute,
+        f"{run.plan.costs.memory_bytes / 1e9:.1f}",
+        f"{run.main_bytes / 1e9:.1f}",
+        f"{run.step_s:.0f}",
+    ]
     return f"| {' | '.join(cells)} |\n"
 
 
-def test_the_guide_has_the_plans_of_pretraining(recipe):
-    head = "| card and main memory | run | state | micro-batch | activations | GB on the card | seconds per step |\n"
-    head += "|---|---|---|---:|---|---:|---:|\n"
-    cases = [("3060-16", False), ("3060-32", True), ("4090", False), ("4090", True)]
-    check_guide(head, [pretraining_row(recipe, *case) for case in cases])
+def test_the_guide_has_the_plans_of_pretraining(pretrainings):
+    head = "| size | card and main memory | run | exact weights | micro-batch | GB on the card | GB of main memory |"
+    head += " seconds per step |\n|---|---|---|---|---|---:|---:|---:|\n"
+    check_guide(head, [pretraining_row(size, hosted, *each) for (size, _, hosted), each in pretrainings.items()])
+
+
+def test_the_members_of_a_club_have_lean_state_and_room_for_their_passes(pretrainings):
+    runs = {(size, name): run for (size, name, hosted), (_, run) in pretrainings.items() if hosted}
+    assert all(has_lean_state(run.segment) and run.job.memory.name == "auto" for run in runs.values())
+    assert runs["560M", "4090"].job.batch.micro >= 4
+    assert not runs["560M", "4090"].segment.recompute
+    assert runs["560M", "3060-32"].main_bytes <= 13e9
+    assert runs["1.5B", "3060-32"].main_bytes <= 28e9
+    assert not runs["1.5B", "4090"].segment.recompute
+
+
+def test_the_invitation_says_what_a_friend_needs_for_lean_state(pretrainings):
+    _, host = pretrainings["1.5B", "4090", True]
+    _, friend = pretrainings["1.5B", "3060-32", True]
+    card_gb, main_gb = map(float, re.findall(r"([\d.]+) GB (?:of )?free", needs_text(host.job, host.plan)))
+    assert 1e9 * card_gb == pytest.approx(friend.plan.costs.memory_bytes, rel=0.06)
+    assert 1e9 * main_gb == pytest.approx(friend.main_bytes, rel=0.06)
 
 
 def test_a_large_new_model_is_previewed_without_weights(recipe):

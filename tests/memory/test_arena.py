@@ -126,8 +126,18 @@ def test_what_exceeds_the_budget_is_neither_pinned_nor_copied(monkeypatch):
     gpu = Pinning()
     place = Host(gpu)
     weights = [torch.zeros(250) for _ in range(4)]
-    assert [place.keep_for_transfers(weight) is weight for weight in weights] == [False, False, True, True]
+    kept = [*map(place.keep_for_transfers, weights)]
+    assert [one is other for one, other in zip(kept, weights, strict=True)] == [False, False, True, True]
     assert gpu.nbytes == 2000
+
+
+def test_pinned_memory_that_is_no_longer_used_is_released():
+    gpu = Pinning()
+    place = Host(gpu)
+    in_use = place.zeros(100, torch.float32)[50:].detach()
+    for _ in range(3):
+        place.zeros(250, torch.float32)
+    assert gpu.nbytes == in_use.untyped_storage().nbytes() + 1000
 
 
 def test_a_refusal_of_cuda_does_not_fail_the_next_launch(monkeypatch):

@@ -115,9 +115,9 @@ PARTS = [Part(parameters=4.0, gradients=4.0, state=16.0, saved=10.0, forward_s=1
     [
         ("resident", 5 * 16 + 2 * 5 * 10, 0),
         ("offload", 5 * 16 + 2 * 10, 2 * 5 * 10),  # two layers' activations on their way
-        ("window", 2 * 4 + 4 + 2 * 50, 5 * 16),  # two layers, and a gradient on its way
-        ({"name": "window", "room": 20}, 5 * 4 + 4 + 2 * 50, 5 * 16),
-        ({"name": "window", "activations": 0}, 2 * 4 + 4 + 2 * 10, 5 * 16 + 2 * 5 * 10),
+        ("window", 2 * 4 + 4 + 2 * 50, 5 * 20),  # two layers and a gradient; an evaluation's copy
+        ({"name": "window", "room": 20}, 5 * 4 + 4 + 2 * 50, 5 * 20),
+        ({"name": "window", "activations": 0}, 2 * 4 + 4 + 2 * 10, 5 * 20 + 2 * 5 * 10),
     ],
 )
 def test_what_two_micro_batches_in_flight_take(choice: Any, on_the_device: float, below: float) -> None:

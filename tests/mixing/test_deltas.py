@@ -11,9 +11,10 @@ from mixing import harness
 from mixing.harness import Problem, Setting, lied_to, train
 from shoal.core.world import Payload
 from shoal.errors import BadMessage, Late
-from shoal.mixing import adaptive
+from shoal.mixing import _flat, adaptive
 from shoal.mixing._delta_owners import bundle_of, chunks_of, piece_of
 from shoal.mixing._flattening import flattened
+from shoal.mixing._undo_log import Exceptions
 from shoal.mixing.group_rule import lr_factor
 from shoal.simulation.virtual.faults import Leave
 
@@ -162,6 +163,29 @@ def test_owners_that_share_a_matrix_keep_the_agreed_weights_equal(faults):
     first, *others = state_of(train(Problem(4, equal_start=True), setting), "agreed")
     assert first.isfinite().all()
     assert all(torch.equal(first, other) for other in others)
+
+
+@pytest.mark.parametrize("options", [{"period": 1}, {"period": 3, "momentum": 0.6}], ids=["one hop", "two hops"])
+def test_rounds_in_slabs_give_the_same_bits(options, monkeypatch):
+    def parameters():
+        mixing = with_samples((2, 1, 3), (0, 0, 1))
+        setting = Setting(mixing=mixing, options=adaptive.Options(**options), steps=8, buckets=3, cluster=FAST)
+        return train(Problem(3, equal_start=True), setting).xs
+
+    whole = parameters()
+    monkeypatch.setattr(_flat, "SLAB", 2 * BLOCK)
+    np.testing.assert_array_equal(parameters(), whole)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_an_update_and_its_exceptions_restore_the_bits_before_it(seed):
+    generator = torch.Generator().manual_seed(seed)
+    before = 0.02 * torch.randn(4099, generator=generator)
+    before[:5] = torch.tensor([0.0, -0.0, 1e-30, torch.inf, torch.nan])
+    update = 0.002 * torch.rand((), generator=generator) * torch.randn(4099, generator=generator).sign()
+    record = Exceptions.of(before, before + update, update, lambda: update)
+    assert torch.equal(record.before(before + update).view(torch.int32), before.view(torch.int32))
+    assert record.mask.nbytes + record.values.nbytes < before.nbytes / 4
 
 
 def test_the_momentum_pauses_while_a_set_back_is_repaired():

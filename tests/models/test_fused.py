@@ -119,7 +119,7 @@ def test_muon_orthogonalises_offloaded_matrices_on_the_device(monkeypatch: pytes
     flat = nn.Parameter(torch.zeros(6))
     flat.grad = torch.ones(6)
     optimizer = make_optimizer(job_with("fused", optimizer={"name": "muon"}), flat, False, torch.device("meta"))
-    optimizer.lay_out(flat, [(0, 2, 3)])
+    optimizer.lay_out(flat, (2, 3), torch.float32)
     optimizer.step()
     assert devices == ["meta"]
     assert (flat < 0).all()

@@ -15,7 +15,10 @@ from shoal.core.state.matrices import describe, divide
 from shoal.core.world import Owners
 from shoal.models.gpt import GPT
 from shoal.models.hugging_face import causal
+from shoal.optim import muon
 from shoal.optim.muon import orthogonal
+from shoal.utils import kernels
+from shoal.utils.torch_private import DispatchMode
 
 LR, DECAY = 0.01, 0.1
 
@@ -96,7 +99,10 @@ def loss(model: nn.Module, t: int) -> Tensor:
     "options", [{}, {"embedding_factor": 32.0, "head_factor": 2.0}], ids=["one rate", "three rates"]
 )
 @pytest.mark.parametrize("bucket", [1, 400, 100_000])
-def test_it_is_torchs_whatever_the_blocks(bucket: int, options: dict[str, float]) -> None:
+def test_it_is_torchs_whatever_the_blocks(
+    bucket: int, options: dict[str, float], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(muon, "fastest_dtype", lambda device: torch.bfloat16)
     torch.manual_seed(0)
     mine, theirs = Net().double(), Net().double()  # or rounding would tip bfloat16 over
     theirs.load_state_dict(mine.state_dict())
@@ -127,6 +133,28 @@ def test_singular_values_come_near_one(shape: tuple[int, int]) -> None:
     matrix = torch.randn(shape, generator=torch.Generator().manual_seed(1))
     values = torch.linalg.svdvals(orthogonal(matrix))
     assert values.max() < 1.3 and values.min() > 0.3
+
+
+@pytest.mark.parametrize("scale", [1e-6, 1.0, 1e6])
+@pytest.mark.parametrize(("has_float16", "dtype"), [(True, torch.float16), (False, torch.float32)])
+def test_a_device_without_bfloat16_iterates_in_a_type_that_it_has(
+    has_float16: bool, dtype: torch.dtype, scale: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Products(DispatchMode):
+        def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+            if func.overloadpacket.__name__ in ("mm", "addmm"):
+                dtypes.add(args[0].dtype)
+            return func(*args, **(kwargs or {}))
+
+    dtypes = set[torch.dtype]()
+    matrix = torch.randn(24, 40, generator=torch.Generator().manual_seed(1))
+    monkeypatch.setattr(kernels, "precision_on", lambda device, precision: "float32")
+    expected = orthogonal(matrix)
+    monkeypatch.setattr(kernels, "prefers_float16", lambda device: has_float16)
+    with Products():
+        actual = orthogonal(scale * matrix)
+    assert dtypes == {dtype}
+    assert (actual - expected).norm() < 0.01 * expected.norm()
 
 
 @pytest.mark.parametrize("options", [{"momentum": 1.0}, {"steps": 3}])

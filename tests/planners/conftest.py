@@ -16,7 +16,7 @@ from shoal.planners import _problem
 @pytest.fixture(scope="module")
 def shared_passes() -> Iterator[None]:
     """The tests of a file measure each kind of pass once, though they plan it under many settings."""
-    measure = _problem._profiled
+    measure = _problem.profiled
     profiles = dict[str, costs.Profile]()
 
     def profiled(job: Job, cluster: Cluster, loaded: LoadedJob, **how: bool) -> costs.Profile:
@@ -28,5 +28,5 @@ def shared_passes() -> Iterator[None]:
             profiles[key] = measure(job, cluster, loaded, **how)
         return profiles[key]
 
-    with mock.patch.object(_problem, "_profiled", profiled):
+    with mock.patch.object(_problem, "profiled", profiled):
         yield

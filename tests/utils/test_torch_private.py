@@ -127,6 +127,15 @@ def test_storages_without_memory_are_told_apart() -> None:
     assert first == view != other
 
 
+def test_another_tensor_with_the_same_storage_is_noticed() -> None:
+    tensor = torch.zeros(4)
+    assert private.is_only_view(tensor)
+    other = tensor[1:].detach()
+    assert not private.is_only_view(tensor)
+    del other
+    assert private.is_only_view(tensor)
+
+
 def test_a_view_shares_its_bases_version() -> None:
     base = torch.zeros(4)
     before = private.tensor_version(base)

@@ -21,12 +21,14 @@ from shoal.cluster.cluster import Cluster, Device, Links, Rule
 from shoal.cluster.local import LOOPBACK, gathered
 from shoal.errors import UserError
 from shoal.utils.devices import GpuInfo
-from shoal.utils.units import BANDWIDTH, parse_option
+from shoal.utils.units import BANDWIDTH, BYTES, parse_option
 
 ATTAINED = 1.35
 """The FLOP/s of 16-bit training on tensor cores, over the float32 peak. With checkpointing, QLoRA on Llama 8B takes
 45 GFLOP per token. torchtune reports 2,413 tokens/s on an RTX 4090, which gives 1.31. unsloth's Alpaca notebook takes
 7.7 s for 8 records on a T4, which gives 1.44 if they have 2,000 tokens."""
+PRODUCTS = 2.0
+"""The same for matrix products by themselves: the peak of GeForce cards that accumulate in float32."""
 FREE_SHARE = 0.89
 """The part of a card's memory that a run is assumed to plan for."""
 MAIN_BYTES = 28e9
@@ -58,9 +60,18 @@ class Card:
         """The FLOP/s that training is expected to attain."""
         return ATTAINED * self.float32_tflops * 1e12
 
+    @property
+    def product_flops(self) -> float:
+        return PRODUCTS * self.float32_tflops * 1e12
+
     def device(self, device: Device) -> Device:
         """`device` with the speeds of this card."""
-        return replace(device, flops=self.flops, memory_bandwidth_bytes_per_s=1e9 * self.memory_gbps)
+        return replace(
+            device,
+            flops=self.flops,
+            product_flops=self.product_flops,
+            memory_bandwidth_bytes_per_s=1e9 * self.memory_gbps,
+        )
 
 
 CARDS = (
@@ -144,6 +155,18 @@ def uplink_of(text: str) -> float:
     return bytes_per_s
 
 
+def main_memory_of(text: str | None) -> float:
+    """The bytes of ``--main-memory``.
+
+    Raises:
+        UserError: it is no size that a computer could have.
+    """
+    nbytes = MAIN_BYTES if text is None else parse_option("--main-memory", text, BYTES.parse)
+    if not 1e9 <= nbytes <= 1e13:
+        raise UserError("it must be from 1 GB to 10 TB", key="--main-memory", value=text, hint='write "64 GB"')
+    return nbytes
+
+
 def _key(name: str) -> str:
     return re.sub(r"nvidia|geforce|tesla|rtx|[\s_-]", "", name.lower())
 
@@ -153,24 +176,31 @@ def device_names(count: int) -> list[str]:
 
 
 def homes(
-    cards: Sequence[Card], uplink_bytes_per_s: float, *, layers: int = 0, operators: int = OPERATORS_PER_LAYER
+    cards: Sequence[Card],
+    uplink_bytes_per_s: float,
+    *,
+    layers: int = 0,
+    operators: int = OPERATORS_PER_LAYER,
+    main_bytes: float = 0.0,
 ) -> Cluster:
     """One home computer for each card, with the `device_names` in their order.
 
     Args:
         layers: of the model, whose launches set the least time of a pass.
         operators: of each layer in a pass.
+        main_bytes: the free main memory of each; by default `MAIN_BYTES`.
     """
+    main_bytes = main_bytes or MAIN_BYTES
     pass_time_s = layers * operators * LAUNCH_S
     gpus = [GpuInfo(card.name, FREE_SHARE * card.memory_gib * 2**30) for card in cards]
-    cluster = gathered(range(len(cards)), gpus, main_bytes=MAIN_BYTES)
+    cluster = gathered(range(len(cards)), gpus, main_bytes=main_bytes)
     devices = [
         replace(card.device(device), name=name, pass_time_s=pass_time_s)
         for device, name, card in zip(cluster.devices, device_names(len(cards)), cards, strict=True)
     ]
     limits = {"up_bytes_per_s": uplink_bytes_per_s, "down_bytes_per_s": uplink_bytes_per_s * max(1, len(cards) - 1)}
     hosts = {
-        name: replace(host, **limits, memory_bytes=MAIN_BYTES, memory_assumed=False)
+        name: replace(host, **limits, memory_bytes=main_bytes, memory_assumed=False)
         for name, host in cluster.hosts.items()
     }
     link = Rule(latency_s=LATENCY_S, bandwidth_bytes_per_s=uplink_bytes_per_s)

@@ -15,6 +15,8 @@ OTHER_BELOW = 4.0, 12e9
 for a CPU, and host memory over PCIe 3.0 for a GPU."""
 HOST_BANDWIDTH = 20e9
 """Memory bandwidth of a GPU's host in bytes/s, for offloaded computation: two channels of DDR4."""
+ATTAINED_BANDWIDTH = 0.85
+"""The share of a GPU's memory bandwidth that elementwise kernels are assumed to reach."""
 KERNEL_BYTES = 2.5
 PLAIN_BYTES = 10.6
 """The memory traffic of dequantising one nf4 weight, with bitsandbytes's kernel and with torch's operators."""
@@ -33,6 +35,8 @@ class Device:
     memory for a GPU, disk for a CPU), and `below_bandwidth_bytes_per_s` its bandwidth in each direction. For both, 0
     selects the default for the device's kind.
 
+    `product_flops` is the speed of a known card's matrix products by themselves, where `flops` is that of whole passes.
+
     `pass_time_s` is the least time of one forward and backward pass of the whole model. A CUDA device is assumed to
     have bitsandbytes, unless it `lacks_bitsandbytes`, which a cluster file cannot say. `gpu` is the `GpuInfo.name` of
     its card; without one, the devices of a machine take its GPUs in order.
@@ -50,6 +54,7 @@ class Device:
     pass_time_s: float = 0.0
     lacks_bitsandbytes: bool = False
     gpu: str = ""
+    product_flops: float = 0.0
 
     def __post_init__(self) -> None:
         times, bandwidth = BELOW.get(self.kind, OTHER_BELOW)
@@ -64,6 +69,12 @@ class Device:
     def seconds(self, flops: float, touched_bytes: float) -> float:
         """Seconds of a computation on this device; see `roofline_s`."""
         return roofline_s(flops, touched_bytes, self.flops, self.memory_bandwidth_bytes_per_s)
+
+    def serial_s(self, flops: float, nbytes: float) -> float:
+        """Seconds of matrix products with these `flops`, and of other operators that touch `nbytes`."""
+        return flops / (self.product_flops or self.flops) + nbytes / (
+            ATTAINED_BANDWIDTH * self.memory_bandwidth_bytes_per_s
+        )
 
     def pass_cost(self, flops: float, touched_bytes: float, passes: float, nf4_weights: int) -> PassCost:
         """The cost of a computation with these FLOPs and bytes for each sample.

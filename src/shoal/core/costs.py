@@ -7,30 +7,34 @@ seconds.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import cycle
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from shoal.core.graph import fake_tensors
-from shoal.core.graph.counting import FlopCount, tensors_in
+from shoal.core.graph.counting import FlopCount, distinct_bytes, is_product, tensors_in, touches_memory
 from shoal.core.graph.live_bytes import LiveBytes
 from shoal.core.graph.loss import Loss, total_and_weight
 from shoal.core.graph.modules.recomputing import recomputing
 from shoal.core.graph.modules.shortening import Run, extrapolated
 from shoal.core.graph.opgraph import Op, OpGraph, Value, group
 from shoal.errors import UserError
+from shoal.memory import WORKING_DTYPE
 from shoal.utils.copies import unchanged
-from shoal.utils.torch_private import sparse_count, storage_id, tree_leaves
+from shoal.utils.torch_private import own_parameters, sparse_count, storage_id, tree_leaves
 
 WHOLE = "all"
 """The name of the whole model as one operator."""
 MAPPED_BYTES = 32 * 2**20
 """From this size on, the C library allocates with ``mmap`` and returns freed memory to the system."""
+_SPARSE = ("gather", "scatter_")
+_UNREAD = ("embedding", "copy_", "_like", "new_zeros", "new_ones", "new_full", "zero_", "fill_")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,6 +44,9 @@ class Profile:
     Parameters that the trial pass did not use come last, in the model's order. `pass_bytes` is the peak memory of a
     pass over a micro-batch, without parameters, gradients and buffers. `large_bytes` is the peak of the temporaries
     that were counted separately. `mapped_share` is the fraction of `pass_bytes` in tensors of at least `MAPPED_BYTES`.
+
+    Operators other than matrix products touch `weight_traffic` bytes per pass in tensors of a parameter's shape, and
+    `sample_traffic` bytes per sample in others.
     """
 
     forward_flops: float
@@ -48,6 +55,8 @@ class Profile:
     pass_bytes: float
     large_bytes: float = 0.0
     mapped_share: float = 0.0
+    weight_traffic: float = 0.0
+    sample_traffic: float = 0.0
 
 
 def profile(
@@ -64,6 +73,7 @@ def profile(
     shorten: bool = False,
     large_apart: bool = False,
     skips_masked: bool = False,
+    cast: Collection[str] = (),
 ) -> Profile:
     """Run one forward and backward of `model` on `batch` (first dimension: samples) and leave it as it was.
 
@@ -76,6 +86,7 @@ def profile(
         shorten: on fake tensors, run only a few of the identical layers and extrapolate.
         large_apart: count temporaries in the shape of a large parameter separately, as the allocator pools them.
         skips_masked: as for `FlopCount`.
+        cast: the parameters that have working copies in 16 bits; see `shoal.memory.lean`.
         most_flops: a longer pass raises `TooLarge`, unless it runs on fake tensors.
 
     Raises:
@@ -93,17 +104,32 @@ def profile(
         recompute=recompute,
         large_apart=large_apart,
         skips_masked=skips_masked,
+        most_flops=math.inf if fake_tensors.has_fake_parameters(model) else most_flops,
     )
+    run = partial(_with_working_copies, model, cast, run)
     try:
         if not fake_tensors.has_fake_parameters(model):
             with unchanged(model):
-                return run(batch, most_flops=most_flops)
+                return run(batch)
         with fake_tensors.mode_of(model):  # fake tensors need no restoring
             batch = fake_tensors.like(batch, model)
-            estimate = extrapolated(model, partial(run, batch)) if shorten else None
+            estimate = extrapolated(model, partial(run, batch), periodic=True) if shorten else None
             return estimate or run(batch)
     finally:
         torch.set_rng_state(random_state)
+
+
+def _with_working_copies(model: nn.Module, cast: Collection[str], run: Callable[..., Profile], *args: Any) -> Profile:
+    """``run(*args)`` while those parameters of `model` that are named in `cast` have 16 bits."""
+    with ExitStack() as stack:
+        for name, exact in [*model.named_parameters()]:
+            if name in cast:
+                path, _, leaf = name.rpartition(".")
+                table = own_parameters(model.get_submodule(path))
+                table[leaf] = working = nn.Parameter(exact.detach().to(WORKING_DTYPE))
+                working.grad_dtype = None
+                stack.callback(table.__setitem__, leaf, exact)
+        return run(*args)
 
 
 def _pass(
@@ -119,12 +145,13 @@ def _pass(
     recompute: bool,
     large_apart: bool,
     skips_masked: bool,
-    most_flops: float = math.inf,
+    most_flops: float,
 ) -> Profile:
     trainable = {name: p for name, p in model.named_parameters() if p.requires_grad}
     if not trainable:
         raise UserError("the model has no trainable parameter", key="model.factory", hint="leave requires_grad on")
-    gradients = [torch.zeros_like(p) for p in trainable.values()]  # they are preallocated in training
+    # They are preallocated in training.
+    gradients = [torch.zeros_like(p, dtype=p.grad_dtype or torch.float32) for p in trainable.values()]
     for p, gradient in zip(trainable.values(), gradients, strict=True):
         p.grad = gradient
     samples = max(1, batch[0].shape[0])
@@ -143,7 +170,7 @@ def _pass(
             for name, p in trainable.items():
                 hooks.enter_context(p.register_post_accumulate_grad_hook(lambda _, name=name: order.append(name)))
             if shortened is not None:
-                for block in map(model.get_submodule, shortened.kept[-2:]):
+                for block in map(model.get_submodule, shortened.kept[-2 * shortened.period :: shortened.period]):
                     hooks.enter_context(block.register_forward_pre_hook(meter.mark_block, with_kwargs=True))
             checkpointing = recomputing(model) if recompute else nullcontext()
             offloading = meter.without_saved() if saved_below else nullcontext()
@@ -168,6 +195,8 @@ def _pass(
         pass_bytes=meter.peak,
         large_bytes=meter.peak_large,
         mapped_share=meter.mapped_at_peak / (meter.peak or 1.0),
+        weight_traffic=meter.weight_traffic,
+        sample_traffic=meter.sample_traffic / samples,
     )
     return measured if shortened is None else _extended(measured, shortened, meter.marks, samples)
 
@@ -179,6 +208,8 @@ class _Mark(NamedTuple):
     held: float
     large: float
     recent_peak: float
+    weight_traffic: float
+    sample_traffic: float
 
 
 class _Meter(FlopCount):
@@ -201,6 +232,8 @@ class _Meter(FlopCount):
     ) -> None:
         super().__init__(most_flops, skips_masked=skips_masked)
         self.peak = self.peak_large = self.mapped_at_peak = self._recent_peak = 0.0
+        self.weight_traffic = 0.0
+        self.sample_traffic = 0.0
         self.marks: list[_Mark] = []
         self._live = LiveBytes(model, lasting, large_bytes=MAPPED_BYTES, scale=scale)
         self._scale = scale
@@ -221,12 +254,25 @@ class _Meter(FlopCount):
             return out
         for tensor in tensors_in(out):
             self._live.allocate(tensor)
+        if touches_memory(func) and not is_product(func):
+            self._count_traffic(func, args, out)
         if self._held > self.peak:
             self.peak = self._held
             self.mapped_at_peak = self._scale * self._live.growing.large + self._live.fixed.large - self._large
         self.peak_large = max(self.peak_large, self._large)
         self._recent_peak = max(self._recent_peak, self._held)
         return out
+
+    def _count_traffic(self, func: Any, args: Sequence[Any], out: Any) -> None:
+        """A lookup reads only a part of its table, and a copy or a new tensor nothing of its first argument."""
+        if func.overloadpacket.__name__.startswith(_SPARSE):
+            return
+        is_unread = func.overloadpacket.__name__.endswith(_UNREAD)
+        for tensor in tensors_in((args[is_unread:], out)):
+            if self._live.is_fixed(tensor):
+                self.weight_traffic += distinct_bytes(tensor)
+            else:
+                self.sample_traffic += distinct_bytes(tensor)
 
     def without_saved(self) -> AbstractContextManager[None]:
         """Do not count tensors that autograd saves in this context until the backward pass unpacks them."""
@@ -251,14 +297,15 @@ class _Meter(FlopCount):
             inputs[0].register_hook(lambda _: self._mark())
 
     def _mark(self) -> None:
-        self.marks.append(_Mark(self.flops, self._held, self._large, self._recent_peak))
+        traffic = self.weight_traffic, self.sample_traffic
+        self.marks.append(_Mark(self.flops, self._held, self._large, self._recent_peak, *traffic))
         self._recent_peak = self._held
 
 
 def _extended(short: Profile, run: Run, marks: Sequence[_Mark], samples: int) -> Profile:
-    """The whole model's profile, as if the removed blocks ran before the last kept one.
+    """The whole model's profile, as if the removed blocks ran before the last kept period.
 
-    Each costs as much as the last but one kept block, which ran between two `marks` in each direction.
+    Each period costs as much as the last but one that was kept, which ran between two `marks` in each direction.
 
     Raises:
         UserError: the blocks did not run once in each direction.
@@ -266,14 +313,18 @@ def _extended(short: Profile, run: Run, marks: Sequence[_Mark], samples: int) ->
     if len(marks) != 4:
         raise UserError("its repeated layers are not interchangeable", key="model")
     forward_start, forward_end, backward_start, backward_end = marks
-    count = len(run.removed)
-    prefix = f"{run.kept[-1]}."
+    count = len(run.removed) // run.period
     order = short.ready_order
-    own = [name.removeprefix(prefix) for name in order if name.startswith(prefix)]
-    position = next((k for k, name in enumerate(order) if name.startswith(prefix)), 0)
-    removed = [f"{path}.{name}" for path in reversed(run.removed) for name in own]
+    position = next((k for k, name in enumerate(order) if name.startswith(f"{run.kept[-1]}.")), 0)
+    alike = zip(reversed(run.removed), cycle(run.kept[: -run.period - 1 : -1]))
+    removed = [path + name.removeprefix(like) for path, like in alike for name in order if name.startswith(f"{like}.")]
+    spans = (forward_start, forward_end), (backward_start, backward_end)
+    weight_traffic = sum(end.weight_traffic - start.weight_traffic for start, end in spans)
+    sample_traffic = sum(end.sample_traffic - start.sample_traffic for start, end in spans)
     return replace(
         short,
+        weight_traffic=short.weight_traffic + count * weight_traffic,
+        sample_traffic=short.sample_traffic + count * sample_traffic / samples,
         forward_flops=short.forward_flops + count * (forward_end.flops - forward_start.flops) / samples,
         backward_flops=short.backward_flops + count * (backward_end.flops - backward_start.flops) / samples,
         ready_order=(*order[:position], *removed, *order[position:]),

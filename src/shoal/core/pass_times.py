@@ -7,17 +7,21 @@ FLOPs, so stages share them, and recomputation adds to them.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from shoal.cluster import Device
 from shoal.core import world
 from shoal.core.plan import Plan, Segment
-from shoal.core.streaming import Passes, below
+from shoal.core.streaming import Passes, below, offloading_devices
 from shoal.memory import Bus
 
 
 def computation_s(device: Device, work: world.Work) -> float:
     """The time of a computation that waits for no transfer."""
-    return device.pass_cost(work.flops, work.touched_bytes, work.passes, work.nf4_weights).seconds(1)
+    cost = device.pass_cost(work.flops, work.touched_bytes, work.passes, work.nf4_weights)
+    if work.serial_bytes and device.product_flops:
+        cost = replace(cost, sample_s=device.serial_s(work.flops, work.serial_bytes))
+    return cost.seconds(1)
 
 
 def work_of(plan: Plan, segment: Segment, kinds: str, samples: float, label: str = "") -> world.Work:
@@ -25,12 +29,14 @@ def work_of(plan: Plan, segment: Segment, kinds: str, samples: float, label: str
     work = plan.work(segment)
     costs = [work.cost(kind, samples, segment.recompute) for kind in kinds]
     model_flops = plan.costs.forward_flops + plan.costs.backward_flops
+    traffic = segment.traffic if kinds == "FB" and samples else None
     return world.Work(
         label,
         flops=sum(flops for flops, _ in costs),
         touched_bytes=sum(touched for _, touched in costs),
         passes=sum(work.passes(kind, model_flops, segment.recompute) for kind in kinds) if samples else 0.0,
         nf4_weights=plan.costs.nf4_weights,
+        serial_bytes=0.0 if traffic is None else traffic.pass_bytes + samples * traffic.sample_bytes,
     )
 
 
@@ -56,6 +62,18 @@ def micro_batch_seconds(
             now = end
         times.append(seconds)
     return times
+
+
+def update_s(device: Device, plan: Plan, segment: Segment) -> float:
+    """The time of the optimizer's step for an uncut model. Its bytes count if they are slow, or if the passes' do."""
+    flops = sum(block.update_flops for block in plan.blocks)
+    elements = sum(piece.numel for block in plan.blocks for piece in block.slices)
+    nbytes = elements * plan.costs.update_bytes_per_element
+    if device.name in offloading_devices(plan):
+        return flops / device.flops + nbytes / device.update_bandwidth_bytes_per_s
+    if segment.traffic is None:
+        return flops / device.flops
+    return max(device.serial_s(flops, nbytes), segment.traffic.bus_bytes / device.below_bandwidth_bytes_per_s)
 
 
 def micro_batch_sizes(samples: int, micro: int) -> list[int]:

@@ -15,7 +15,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from shoal.core.routes import Edge as Edge
-from shoal.core.routes import Page, Route, Segment, Work
+from shoal.core.routes import Page, Route, Segment, Traffic, Work
 from shoal.job import migrations
 from shoal.utils.deserialize import rebuilt
 from shoal.utils.trace import Span
@@ -213,6 +213,7 @@ class MemorySettings:
     pages: tuple[Page, ...]
     row_tokens: int
     memory_bytes: float
+    traffic: Traffic | None = None
 
     @classmethod
     def of(cls, plan: Plan, peer: str, micro: int) -> MemorySettings:
@@ -225,6 +226,7 @@ class MemorySettings:
             pages=segment.pages,
             row_tokens=segment.row_tokens,
             memory_bytes=plan.costs.memory_of(peer),
+            traffic=segment.traffic,
         )
 
 
@@ -382,7 +384,7 @@ class Plan:
         if any(segment.ops for route in self.routes for segment in route.segments):
             return self
         like = like or Segment(name="", device="")
-        own = {"recompute": like.recompute, "memory": like.memory, "pages": like.pages, "row_tokens": like.row_tokens}
+        own = {name: getattr(like, name) for name in ("recompute", "memory", "pages", "row_tokens", "traffic")}
         routes = tuple(replace(r, segments=tuple(replace(s, **own) for s in r.segments)) for r in self.routes)
         return replace(self, routes=routes, micro=micro, own={})
 

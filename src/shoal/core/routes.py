@@ -51,6 +51,22 @@ class Work(Passes):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Traffic:
+    """The bytes that a GPU moves for the whole model, apart from those of matrix products.
+
+    Args:
+        pass_bytes, sample_bytes: in its memory, for any forward and backward pass, and for each sample in it.
+        bus_bytes: in each direction of its bus, for an update.
+        round_bus_bytes: in both directions together, for streaming the deltas of all parameters once.
+    """
+
+    pass_bytes: float
+    sample_bytes: float
+    bus_bytes: float = 0.0
+    round_bus_bytes: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Page:
     """Parameters of a segment that are loaded onto the device together when they are offloaded.
 
@@ -84,6 +100,7 @@ class Segment:
         memory: the memory (offloading) strategy: a name, or a table with its options.
         blocks: names of the buckets that hold its parameters.
         pages: its parameters in forward order, if anything is offloaded.
+        traffic: counted for a whole model that a GPU trains with the fused kernels.
         team: segments of a route with the same number form a tensor-parallel group, which a schedule treats as one
             stage; None: a stage of its own.
         span: the model's own modules that compute `ops`; None: the operator graph computes them.
@@ -103,6 +120,7 @@ class Segment:
     kept_bytes: float = 0.0
     upcast_bytes: float = 0.0
     row_tokens: int = 0
+    traffic: Traffic | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from shoal import memory
 from shoal.cluster import Device
-from shoal.core.plan import Page, Plan, Segment
+from shoal.core.plan import MemorySettings, Page, Plan, Segment
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.memory import Below, Move, Part
@@ -16,6 +16,25 @@ from shoal.utils.registry import Chosen
 
 FORWARD, BACKWARD = 1, 2
 """Relative durations of a forward pass and of a backward pass without recomputation."""
+LEAN = "lean"
+
+
+def has_lean_state(segment: Segment | MemorySettings) -> bool:
+    return registry.split(segment.memory)[0] == LEAN
+
+
+def offloads_weights(segment: Segment | MemorySettings) -> bool:
+    """Whether it has lean state with offloaded exact weights."""
+    return has_lean_state(segment) and bool(registry.split(segment.memory)[1].get("offload_weights"))
+
+
+def streams_weights(segment: Segment | MemorySettings) -> bool:
+    return memory.make(segment.memory).updates_below
+
+
+def offloads_in_passes(segment: Segment | MemorySettings) -> bool:
+    """Whether its passes transfer weights or activations."""
+    return segment.memory != "resident" and not has_lean_state(segment)
 
 
 def below(device: Device) -> Below:

@@ -155,6 +155,9 @@ class Work:
         moves: the offloading transfers that overlap it, for worlds that model them.
         slow: it may take long although its cost is not modelled (loading, saving), so it must not block the event loop.
         passes, nf4_weights: its fixed costs, as for `Device.pass_cost`.
+        serial_bytes: if they were counted, the bytes of its other operators. `flops` are then those of matrix products.
+        trails: the next computation on its lane is the first to need its results, so a GPU may still be working on it
+            when that begins.
     """
 
     label: str
@@ -167,6 +170,8 @@ class Work:
     slow: bool = False
     passes: float = 0.0
     nf4_weights: int = 0
+    serial_bytes: float = 0.0
+    trails: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,8 @@
 
 A GPU offloads to host memory and a CPU device to disk; names with ``below`` refer to this offload storage. Each public
 module is one strategy, listed by ``shoal list memory`` and chosen in a job's ``[memory]`` table or a plan's
-`Segment.memory`. All give bit-identical results and combine with activation checkpointing (`Segment.recompute`).
+`Segment.memory`. All combine with activation checkpointing (`Segment.recompute`), and all but `lean` give bit-identical
+results.
 
 `cost` gives a strategy's memory use, `Streams` its transfers and `Bus` their timing; planners (through `times`) and
 simulations share these models. `make` constructs the strategy.
@@ -16,6 +17,24 @@ from shoal.memory._protocol import cost, make
 from shoal.memory._spill import evict as evict
 from shoal.memory._spill import spilling as spilling
 from shoal.memory._spill import unspill as unspill
-from shoal.memory._types import Below, Part
+from shoal.memory._types import Below, LeanSizes, Part
+from shoal.memory._working import MOMENTUM_DTYPE, WORKING_DTYPE, LeanKeeper, castable
 
-__all__ = ["Below", "Bus", "Gradients", "Keeper", "Move", "Part", "Place", "cost", "is_large", "make", "times"]
+__all__ = [
+    "MOMENTUM_DTYPE",
+    "WORKING_DTYPE",
+    "Below",
+    "Bus",
+    "Gradients",
+    "Keeper",
+    "LeanKeeper",
+    "LeanSizes",
+    "Move",
+    "Part",
+    "Place",
+    "castable",
+    "cost",
+    "is_large",
+    "make",
+    "times",
+]

@@ -19,14 +19,14 @@ from shoal.memory._types import Beside
 class Keeper:
     """An offload manager. This base class leaves everything on the device.
 
-    `place` and `gradients` serve offloaded buckets, and are None if buckets stay on the device.
+    `place` has the offloaded weights, and `gradients` takes their gradients there. Each is None if those are resident.
     """
 
     place: Place | None = None
     gradients: Gradients | None = None
 
-    def take(self, model: nn.Module, names: Collection[str]) -> None:
-        """Register the parameters of `model` that are offloaded."""
+    def take(self, model: nn.Module, names: Collection[str], dtype: torch.dtype | None = None) -> None:
+        """Register the parameters of `model` that it manages. Autocast computes in `dtype`."""
 
     def note_writing(self, parameter: Tensor) -> None:
         """Record a write to the offloaded storage of `parameter`, which invalidates its copy on the device."""
@@ -76,7 +76,7 @@ class Streamer(Keeper):
         self._names: Collection[str] = ()
         self._pages = WeakKeyDictionary[nn.Module, Pages]()
 
-    def take(self, model: nn.Module, names: Collection[str]) -> None:
+    def take(self, model: nn.Module, names: Collection[str], dtype: torch.dtype | None = None) -> None:
         self._model, self._names = model, names
         self._pages.clear()
 

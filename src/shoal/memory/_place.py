@@ -25,6 +25,7 @@ from shoal.utils import malloc, system
 from shoal.utils.devices import pinnable_bytes
 from shoal.utils.gpu import Gpu, gpu_of
 from shoal.utils.tensors import is_dense
+from shoal.utils.torch_private import is_only_view
 
 LARGE = 1 << 16
 """Smallest parameter, in bytes, that is worth offloading."""
@@ -126,7 +127,8 @@ class Disk(Place):
 
 class Host(Place):
     """Host memory for `gpu`, allocated at exactly the requested size. It is pinned as far as the system allows; the
-    driver stages copies of the rest through buffers of its own, which is slower."""
+    driver stages copies of the rest through buffers of its own, which is slower. Pinned memory that is no longer used
+    is freed by the next allocation."""
 
     def __init__(self, gpu: Gpu) -> None:
         super().__init__()
@@ -136,6 +138,7 @@ class Host(Place):
         weakref.finalize(self, gpu.unlock, self._locked)
 
     def make(self, nbytes: int) -> Tensor:
+        self._unlock([each for each in self._locked if is_only_view(each)])
         made = torch.zeros(nbytes, dtype=torch.uint8)
         if 0 < nbytes <= self._pinnable_bytes:
             try:
@@ -143,7 +146,7 @@ class Host(Place):
             except RuntimeError:
                 self._back_off()
             else:
-                self._locked.append(made)
+                self._locked.append(made.detach())
                 self._pinnable_bytes -= nbytes
         return made
 
@@ -171,11 +174,13 @@ class Host(Place):
         return torch.empty(nbytes, dtype=torch.uint8)
 
     def _release(self, made: Tensor) -> None:
-        for index, each in enumerate(self._locked):
-            if each is made:
-                self._gpu.unlock([self._locked.pop(index)])
-                self._pinnable_bytes += made.nbytes
-                return
+        self._unlock([each for each in self._locked if each.data_ptr() == made.data_ptr()])
+
+    def _unlock(self, tensors: list[Tensor]) -> None:
+        addresses = {each.data_ptr() for each in tensors}
+        self._locked[:] = [each for each in self._locked if each.data_ptr() not in addresses]
+        self._pinnable_bytes += sum(each.nbytes for each in tensors)
+        self._gpu.unlock(tensors)
 
 
 def _empty_arena() -> Arena:

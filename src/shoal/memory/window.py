@@ -81,9 +81,10 @@ class Window:
         else:
             offload = Offload(OfActivations(room=self.options.activations))
             saved = offload.cost([replace(part, state=0.0) for part in parts], flying=flying)
+        evaluated = sum(part.gradients for part in parts) if state else 0.0  # the copy of the trained parameters
         return Cost(
             device_bytes=streams.most + max(part.gradients for part in parts) + saved.device_bytes,
-            below_bytes=state + saved.below_bytes,
+            below_bytes=state + evaluated + saved.below_bytes,
         )
 
     def keeper(self, device: torch.device, folder: Path, beside: Beside) -> Keeper:

@@ -11,6 +11,7 @@ from pydantic import BaseModel
 from torch import Tensor
 
 from shoal.core.state import Block
+from shoal.core.state.block import step_each
 from shoal.core.world import Key, Message, Owners, Payload, Peer, Tag, Task, Work
 from shoal.errors import UserError
 from shoal.mixing._guard import Guard
@@ -148,12 +149,7 @@ class BaseMixing:
     async def _step_released(self, scale: float) -> None:
         blocks = self._released
         self._released = []
-
-        def step_all() -> None:
-            for block in blocks:
-                block.step(scale=scale)
-
-        await self.world.run(step_all, update_work(blocks))
+        await self.world.run(partial(step_each, blocks, scale), update_work(blocks))
 
 
 def update_work(blocks: Sequence[Block], *, steps: int = 1, vectors: float = 0.0) -> Work:

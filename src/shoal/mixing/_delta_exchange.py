@@ -12,12 +12,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import cache, partial
 
-from torch import Tensor
-
 from shoal.core.world import Peer, Tag, Task, Work
 from shoal.mixing._base import BaseMixing
 from shoal.mixing._bounds import Bounds
-from shoal.mixing._delta_messages import Signs, decode, empty_rows, magnitudes_of, weighted_sum
+from shoal.mixing._delta_messages import Signs, Sum, empty_rows, encode_slabs, joined, magnitudes_of
 from shoal.mixing._delta_owners import bundle_of, chunks_of, overlap_of
 from shoal.mixing._delta_routes import Routes
 from shoal.mixing._flat import FlatRange
@@ -50,7 +48,7 @@ class Exchange(ABC):
         """Run round `t` in the background. `own` is this machine's delta."""
 
     @abstractmethod
-    def update(self, t: int, piece: FlatRange, arrived: Arrived) -> tuple[Tensor, list[slice]]:
+    def update(self, t: int, piece: FlatRange, arrived: Arrived) -> tuple[Sum, list[slice]]:
         """The change of the agreed weights, with the same bits on all members, and the chunks whose updates it leaves
         out as faulty. Call it inside a computation."""
 
@@ -58,14 +56,14 @@ class Exchange(ABC):
         """The elements of `piece` whose outer step this worker takes."""
         return None
 
-    def _mean(self, t: int, span: FlatRange, deltas: Arrived) -> tuple[Tensor, float]:
+    def _mean(self, t: int, span: FlatRange, deltas: Arrived) -> tuple[Sum, float]:
         """The mean of the bounded `deltas`, weighted by their samples, and their usual size."""
         samples = {sender: delta.samples for sender, delta in deltas.items() if delta.samples}
         magnitudes = {sender: magnitudes_of(deltas[sender].rows, span) for sender in samples}
         factors, usual = self._bounds.contributions(t, magnitudes, samples)
         batch = sum(samples.values())
         terms = [(factors[sender] * count / batch, deltas[sender].rows) for sender, count in samples.items()]
-        return weighted_sum(terms, span), usual
+        return Sum(terms), usual
 
 
 class OneHop(Exchange):
@@ -87,7 +85,7 @@ class OneHop(Exchange):
 
         return self._world.spawn(gather(), DELTAS)
 
-    def update(self, t: int, piece: FlatRange, arrived: Arrived) -> tuple[Tensor, list[slice]]:
+    def update(self, t: int, piece: FlatRange, arrived: Arrived) -> tuple[Sum, list[slice]]:
         return self._mean(t, piece, arrived)[0], []
 
 
@@ -160,7 +158,8 @@ class TwoHops(Exchange):
         def step() -> Signs:
             mean, usual = self._mean(t, chunk, deltas)
             rounded = float(f"{usual:.3g}")  # as the others will read it
-            return replace(update, rows=self._outer_step.take(t, chunk, mean), usual=rounded)
+            rows = encode_slabs(chunk, lambda cut, slab: self._outer_step.take(t, slab, mean.part(cut, slab)))
+            return replace(update, rows=rows, usual=rounded)
 
         if update.samples and chunk.numel:
             flops = self._outer_step.flops_per_element * chunk.numel
@@ -171,10 +170,10 @@ class TwoHops(Exchange):
         routes.pass_on(Tag(UPDATES, t), me, update)
         return update
 
-    def update(self, t: int, piece: FlatRange, arrived: Arrived) -> tuple[Tensor, list[slice]]:
+    def update(self, t: int, piece: FlatRange, arrived: Arrived) -> tuple[Sum, list[slice]]:
         counted = {owner: update for owner, update in arrived.items() if update.samples}
         magnitudes = {owner: magnitudes_of(update.rows, piece) for owner, update in counted.items()}
         factors = self._bounds.updates(t, magnitudes, {owner: update.usual for owner, update in counted.items()})
-        update = decode([(factors.get(owner, 0.0), each.rows) for owner, each in arrived.items()], piece)
+        rows = joined([(factors.get(owner, 0.0), each.rows) for owner, each in arrived.items()], piece)
         chunks = self._chunks(piece.numel)
-        return update, [chunks[owner] for owner, factor in factors.items() if not factor]
+        return Sum([(1.0, rows)]), [chunks[owner] for owner, factor in factors.items() if not factor]

@@ -7,7 +7,7 @@ of a chunk. Rows are kept on the host, where their magnitudes can be read withou
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 import torch
@@ -46,7 +46,7 @@ class Signs:
 
     def chunk(self, cut: slice) -> Signs:
         """For the elements `cut`, which begin with a block."""
-        return replace(self, rows=self.rows[cut.start // BLOCK : count_rows(cut.stop)])
+        return replace(self, rows=rows_of(self.rows, cut))
 
     def without(self, cuts: Sequence[slice]) -> Signs:
         """A copy in which these chunks are zero."""
@@ -84,6 +84,31 @@ class Signs:
         return signs
 
 
+@dataclass(frozen=True, slots=True)
+class Sum:
+    """A vector that is not decoded yet: the weights and the rows of its terms."""
+
+    terms: Sequence[tuple[float, Tensor]]
+
+    def part(self, cut: slice, span: FlatRange) -> Tensor:
+        """The elements `cut`, which are those of `span`."""
+        terms = [(weight, rows_of(rows, cut)) for weight, rows in self.terms]
+        return decode(terms, span) if len(terms) == 1 else weighted_sum(terms, span)
+
+
+def rows_of(rows: Tensor, cut: slice) -> Tensor:
+    """The code of the elements `cut`, which begin with a block."""
+    return rows[cut.start // BLOCK : count_rows(cut.stop)]
+
+
+def joined(parts: Sequence[tuple[float, Tensor]], span: FlatRange) -> Tensor:
+    """These rows laid end to end, each multiplied by its factor."""
+    rows = torch.cat([each for _, each in parts])
+    if any(factor != 1 for factor, _ in parts):
+        rows[:, SIGN_BYTES:] = _scales(parts, span).view(torch.uint8).view(len(rows), -1)
+    return rows
+
+
 def count_rows(numel: int) -> int:
     return -(-numel // BLOCK)
 
@@ -98,6 +123,12 @@ def encode(values: Tensor) -> Tensor:
     bits, magnitudes = SIGNS.pack(values, None)
     signs = F.pad(bits, (0, -len(bits) % SIGN_BYTES)).view(-1, SIGN_BYTES)
     return torch.cat([signs, magnitudes.view(torch.uint8).view(len(signs), -1)], 1).cpu()
+
+
+def encode_slabs(span: FlatRange, rows_for: Callable[[slice, FlatRange], Tensor]) -> Tensor:
+    """The rows of `span`, from those that ``rows_for(cut, slab)`` gives for each of its slabs."""
+    parts = [rows_for(cut, slab) for cut, slab in span.slabs()]
+    return parts[0] if len(parts) == 1 else torch.cat(parts)
 
 
 def magnitudes_of(rows: Tensor, span: FlatRange) -> Tensor:
@@ -124,7 +155,10 @@ def weighted_sum(terms: Sequence[tuple[float, Tensor]], span: FlatRange) -> Tens
 def _decoded(parts: Sequence[tuple[float, Tensor]], span: FlatRange) -> Tensor:
     """In whole blocks. A factor of 0 gives zeros, whatever the rows hold."""
     bits = torch.cat([rows[:, :SIGN_BYTES] for _, rows in parts]).flatten()
-    scales = [magnitudes_of(rows, span) for _, rows in parts]
-    scales = [each.mul_(factor) if factor else each.zero_() for (factor, _), each in zip(parts, scales, strict=True)]
-    on_device = to_device(bits, span.device), to_device(torch.cat(scales), span.device)
+    on_device = to_device(bits, span.device), to_device(_scales(parts, span), span.device)
     return SIGNS.unpack(on_device, 8 * len(bits), span.dtype)
+
+
+def _scales(parts: Sequence[tuple[float, Tensor]], span: FlatRange) -> Tensor:
+    scales = [(factor, magnitudes_of(rows, span)) for factor, rows in parts]
+    return torch.cat([each.mul_(factor) if factor else each.zero_() for factor, each in scales])

@@ -12,8 +12,8 @@ nothing.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import torch
@@ -25,7 +25,7 @@ from shoal.errors import BadMessage, UserError
 from shoal.mixing._base import BaseMixing
 from shoal.mixing._bounds import Bounds
 from shoal.mixing._delta_exchange import DELTAS, Arrived, Exchange, OneHop, TwoHops
-from shoal.mixing._delta_messages import SIGNS, Signs, decode, empty_rows, encode
+from shoal.mixing._delta_messages import SIGNS, Signs, Sum, decode, empty_rows, encode, encode_slabs, rows_of
 from shoal.mixing._delta_owners import piece_of
 from shoal.mixing._delta_routes import Routes
 from shoal.mixing._flat import FlatRange, dtype_of
@@ -33,21 +33,25 @@ from shoal.mixing._outer_step import OuterStep
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._round_closing import RoundClosing
 from shoal.mixing._spares import Spares, window_of
+from shoal.mixing._undo_log import LARGE_MODEL, Copy, Exceptions, Record
 from shoal.mixing.agreed import AGREED, MOST_UNDONE, agree_on_parameters
 
 WITHIN_MACHINE = "deltas-within-machine"
+LEAN_BYTES = 10.0
+"""Per parameter: 4 for the agreed weights and 2 for the velocity. One of two owners keeps 2 more, and so do the undo
+log and the messages at a period of 2."""
 
 
 @dataclass(slots=True)
 class _Round:
-    """Once it is applied, `before` holds the agreed weights that it has replaced, and `slowest` the earliest step
-    after which a machine has started it."""
+    """Once it is applied, `records` has one for each slab in which it has changed the agreed weights, and `slowest` is
+    the earliest step after which a machine has started it."""
 
     number: int
     piece: FlatRange
     own: Signs
     arrival: Task[Arrived]
-    before: Tensor | None = None
+    records: list[Record] = field(default_factory=list[Record])
     slowest: int = 0
     version: int = -1
 
@@ -62,7 +66,9 @@ class StreamedDeltas(BaseMixing):
         UserError: the buckets have different owners.
     """
 
-    traits = Traits(reforms=True, weighs=True, corrects_lr=True, vectors=4, common=(AGREED,), agreed=AGREED)
+    traits = Traits(
+        reforms=True, weighs=True, corrects_lr=True, vectors=4, lean_bytes=LEAN_BYTES, common=(AGREED,), agreed=AGREED
+    )
 
     def __init__(
         self, context: Context, period: int, *, hops: int, momentum: float, owners: Mapping[Peer, int]
@@ -77,6 +83,8 @@ class StreamedDeltas(BaseMixing):
         self._period = period
         self._numel = sum(block.numel for block in self.blocks)
         self._dtype = dtype_of(self.blocks)
+        is_float32 = all(block.g.dtype == torch.float32 for block in self.blocks)
+        self._logs_exceptions = is_float32 and self._numel >= LARGE_MODEL
         self._outer_step = OuterStep(context, momentum, period)
         self.bounds = Bounds(self.guard, period)
         is_group = len(heads) > 2
@@ -130,7 +138,7 @@ class StreamedDeltas(BaseMixing):
 
     @property
     def is_catching_up(self) -> bool:
-        return self._held_back >= self._period and (not self._applied or self._applied[-1].before is not None)
+        return self._held_back >= self._period and (not self._applied or bool(self._applied[-1].records))
 
     def repair(self, steps: int) -> None:
         self._repair_steps = steps
@@ -188,12 +196,18 @@ class StreamedDeltas(BaseMixing):
         is_current = self._applied and all(block.shared_version == self._applied[-1].version for block in self.blocks)
         return len(self._applied) if is_current else 0
 
-    def replaced(self) -> list[dict[Block, tuple[slice, Tensor]]]:
-        def by_bucket(piece: FlatRange, before: Tensor) -> dict[Block, tuple[slice, Tensor]]:
-            parts = zip(piece.cuts.items(), piece.split(before), strict=True)
-            return {block: (cut, part) for (block, cut), part in parts}
-
-        return [{} if each.before is None else by_bucket(each.piece, each.before) for each in reversed(self._applied)]
+    def replaced(self, rounds: int) -> Iterator[tuple[int, Block, slice, Tensor]]:
+        by_piece: dict[int, list[tuple[int, _Round]]] = {}
+        for age, round_ in enumerate([*reversed(self._applied)][:rounds]):
+            if round_.records:
+                by_piece.setdefault(round_.piece.start, []).append((age, round_))
+        for alike in by_piece.values():
+            for k, (_, slab) in enumerate(alike[0][1].piece.slabs()):
+                values = slab.read(AGREED)
+                for age, round_ in alike:
+                    values = round_.records[k].before(values)
+                    for (block, cut), part in zip(slab.cuts.items(), slab.split(values), strict=True):
+                        yield age, block, cut, part
 
     async def undo(self, rounds: int) -> None:
         for _ in range(rounds):
@@ -202,13 +216,14 @@ class StreamedDeltas(BaseMixing):
             self._set_version(round_.version - 1)
 
     def _undo(self, round_: _Round) -> None:
-        piece = round_.piece
-        if round_.before is not None:
-            change = round_.before - piece.read(AGREED)
+        for record, (cut, slab) in zip(round_.records, round_.piece.slabs(), strict=False):
+            after = slab.read(AGREED)
+            before = record.before(after)
+            change = before - after
             if round_.own.samples:
-                change += _decoded(round_)
-            piece.write(AGREED, round_.before)
-            piece.shift_parameters(change)
+                change += _decoded(round_, cut, slab)
+            slab.write(AGREED, before)
+            slab.shift_parameters(change)
         self._set_version(round_.version - 1)
 
     def _set_version(self, version: int) -> None:
@@ -263,14 +278,18 @@ class StreamedDeltas(BaseMixing):
 
     def _own_chunks(self) -> list[FlatRange]:
         pieces = map(self._piece, range(self._period))
-        return [piece.part(cut) for piece in pieces if (cut := self._exchange.own_chunk(piece)) is not None]
+        chunks = [piece.part(cut) for piece in pieces if (cut := self._exchange.own_chunk(piece)) is not None]
+        return [slab for chunk in chunks for _, slab in chunk.slabs()]
 
     def _encode(self, piece: FlatRange) -> Tensor:
-        values = self._outer_step.progress(piece)
-        for earlier in self._in_flight:
-            if earlier.own.samples and (earlier.piece.start, earlier.piece.numel) == (piece.start, piece.numel):
-                values -= _decoded(earlier)
-        return encode(values)
+        def rows_for(cut: slice, slab: FlatRange) -> Tensor:
+            values = self._outer_step.progress(slab)
+            for earlier in self._in_flight:
+                if earlier.own.samples and (earlier.piece.start, earlier.piece.numel) == (piece.start, piece.numel):
+                    values -= _decoded(earlier, cut, slab)
+            return encode(values)
+
+        return encode_slabs(piece, rows_for)
 
     async def _complete(self, last: int) -> None:
         """Receive and apply the rounds in flight up to the number `last`."""
@@ -290,14 +309,25 @@ class StreamedDeltas(BaseMixing):
             update, skipped = self._exchange.update(round_.number, piece, arrived)
             if skipped:  # that work stays in the difference, and is sent again
                 round_.own = round_.own.without(skipped)
-            round_.before = piece.read(AGREED)
-            piece.add(AGREED, update)
-            shift = self._outer_step.follow(round_.number, piece, update)
-            if round_.own.samples:
-                shift -= _decoded(round_)
-            piece.shift_parameters(shift)
+            round_.records = [self._apply_to_slab(round_, update, cut, slab) for cut, slab in piece.slabs()]
             self._shifted.add(round_.number % self._period)
         self._record(round_)
+
+    def _apply_to_slab(self, round_: _Round, update: Sum, cut: slice, slab: FlatRange) -> Record:
+        change = update.part(cut, slab)
+        before = slab.read(AGREED)
+        if self._logs_exceptions:
+            after = before + change
+            slab.write(AGREED, after)
+            record = Exceptions.of(before, after, change, partial(update.part, cut, slab))
+        else:
+            slab.add(AGREED, change)
+            record = Copy(before.cpu() if self.blocks[0].is_lean else before)
+        shift = self._outer_step.follow(round_.number, slab, change)
+        if round_.own.samples:
+            shift -= _decoded(round_, cut, slab)
+        slab.shift_parameters(shift)
+        return record
 
     def _record(self, round_: _Round) -> None:
         self._set_version(round_.version)
@@ -316,18 +346,22 @@ class StreamedDeltas(BaseMixing):
         if not total or not piece.numel:
             return total
 
+        for k, (_, slab) in enumerate(piece.slabs()):
+            await self._average_slab(Tag(WITHIN_MACHINE, number, ("sum", k)), slab, samples / total)
+        return total
+
+    async def _average_slab(self, tag: Tag, slab: FlatRange, weight: float) -> None:
         def weighted() -> Tensor:
-            return piece.parameters_less(AGREED).mul_(samples / total)
+            return slab.parameters_less(AGREED).mul_(weight)
 
         def adopt() -> None:
-            piece.shift_parameters(mean.sub_(piece.parameters_less(AGREED)))
-            self._shifted.add(number % self._period)
+            slab.shift_parameters(mean.sub_(slab.parameters_less(AGREED)))
+            self._shifted.add(tag.step % self._period)
 
-        like = torch.empty(piece.numel, dtype=piece.dtype, device="meta")
-        mean = await self.compute(DELTAS, weighted, 5.0 * piece.nbytes, timing=like)
-        await world.collective("sum", mean, self._devices, Tag(WITHIN_MACHINE, number, ("sum",)), nbytes=piece.nbytes)
-        await self.compute(DELTAS, adopt, 7.0 * piece.nbytes)
-        return total
+        like = torch.empty(slab.numel, dtype=slab.dtype, device="meta")
+        mean = await self.compute(DELTAS, weighted, 5.0 * slab.nbytes, timing=like)
+        await self.world.collective("sum", mean, self._devices, tag, nbytes=slab.nbytes)
+        await self.compute(DELTAS, adopt, 7.0 * slab.nbytes)
 
     async def _send_number(self, to: Peer, tag: Tag, number: int) -> None:
         await self.world.send(to, tag, Payload((), 0, str(number)))
@@ -339,9 +373,9 @@ class StreamedDeltas(BaseMixing):
         return int(text)
 
 
-def _decoded(round_: _Round) -> Tensor:
-    """This machine's own delta."""
-    return decode([(1.0, round_.own.rows)], round_.piece)
+def _decoded(round_: _Round, cut: slice, slab: FlatRange) -> Tensor:
+    """This machine's own delta, in one of the slabs of its piece."""
+    return decode([(1.0, rows_of(round_.own.rows, cut))], slab)
 
 
 def _machines(context: Context, period: int) -> dict[Peer, list[Peer]]:

@@ -37,7 +37,10 @@ VELOCITY = "adaptive.velocity"
 KEPT = 0.8
 KEPT_IN_TILES = 0.4
 """The share of the residual that the flattened step keeps, outside its tiles and in them. An adapter's tiles keep none:
-its updates are a step later already, and would overshoot at the highest useful rates."""
+its updates are a step later already, and would overshoot at the highest useful rates. Nor do those of Muon."""
+RISING_PERIODS = 9
+"""Under Muon, the gain of flattening rises from 1 over a run's first periods. The members' early steps agree, so their
+mean is long already."""
 
 
 class OuterStep:
@@ -51,7 +54,9 @@ class OuterStep:
         self._device = context.world.device
         self.flattens = momentum > 0
         self._estimate_rate = 1 / (1 + momentum)
-        self._kept_in_tiles = KEPT_IN_TILES if context.all_weights else 0.0
+        has_muon = any(block.stepper.orthogonalised for block in context.blocks if block.stepper is not None)
+        self._kept_in_tiles = KEPT_IN_TILES if context.all_weights and not has_muon else 0.0
+        self._rising_steps = RISING_PERIODS * period if has_muon else 0
         self._period = period
         self._side = longest_side(period * context.pass_flops)
         specs = [block.spec for block in context.blocks]
@@ -66,10 +71,12 @@ class OuterStep:
         for block in blocks:
             if not self._momentum:
                 block.mixing_state.pop(VELOCITY, None)
-            elif VELOCITY not in block.mixing_state:
-                block.mixing_state[VELOCITY] = torch.zeros(block.numel, dtype=block.g.dtype, device=block.g.device)
+            elif (velocity := block.mixing_state.get(VELOCITY)) is None:
+                block.mixing_state[VELOCITY] = torch.zeros_like(block.g, dtype=block.momentum_dtype)
+            elif velocity.dtype != block.momentum_dtype:
+                block.mixing_state[VELOCITY] = velocity.to(block.momentum_dtype)
         if self._momentum:
-            self._velocities = {chunk.start: chunk.read(VELOCITY) for chunk in own_chunks if chunk.numel}
+            self._velocities = {chunk.start: chunk.stored(chunk.read(VELOCITY)) for chunk in own_chunks if chunk.numel}
 
     def progress(self, piece: FlatRange) -> Tensor:
         """This member's difference from the agreed weights, without its lead."""
@@ -82,18 +89,21 @@ class OuterStep:
         tiles = None
         if self._has_momentum(t):
             tiles = Tiles(chunk, self._side, self._period)
-            tiles.flatten(mean, self._device)
-            velocity = self._velocities[chunk.start].mul_(self._momentum).add_(mean)
+            tiles.flatten(mean, self._device, t / self._rising_steps if t < self._rising_steps else 1.0)
+            velocity = chunk.loaded(self._velocities[chunk.start]).mul_(self._momentum).add_(mean)
             mean.add_(velocity, alpha=self._momentum)
         if (residual := self._residuals.pop(chunk.start, None)) is not None:
-            mean.add_(residual)
+            mean.add_(chunk.loaded(residual))
         rows = encode(mean)
         if finite(magnitudes_of(rows, chunk)):
-            residual = self._residuals[chunk.start] = mean.sub_(decode([(1.0, rows)], chunk))
+            residual = mean.sub_(decode([(1.0, rows)], chunk))
             if tiles is not None:
                 tiles.scale(residual.mul_(KEPT), self._kept_in_tiles / KEPT)
+            self._residuals[chunk.start] = chunk.stored(residual)
         elif velocity is not None:
             velocity.zero_()
+        if velocity is not None:
+            self._velocities[chunk.start] = chunk.stored(velocity)
         return rows
 
     def follow(self, t: int, piece: FlatRange, update: Tensor) -> Tensor:

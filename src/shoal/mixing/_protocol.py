@@ -62,6 +62,7 @@ class Traits:
     seeks_factors: bool = False  # data-parallel plans give it factors wherever they are fewer bytes
     windows: bool = False  # a step's updates may end during the next forward pass; see `Windowed`
     vectors: int = 0  # bucket-sized vectors kept in addition to parameters, gradient and optimizer state
+    lean_bytes: float | None = None  # what it offloads per parameter under lean state; None: it cannot work with that
     agrees: bool = True  # replicas converge to consensus; otherwise each worker trains a separate model
     gradients: bool = False  # exchanges gradients before the local step, rather than parameters
     lends: bool = False  # takes local steps through `BaseMixing.step`, so the wrapper can use the loop's own optimizer

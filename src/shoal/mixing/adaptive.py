@@ -30,14 +30,16 @@ miss:
     d = flatten(m);  v <- μ v + d;  u = sign(d + μ v + what was missed)
 
 Under momentum, `flatten` gives the owner's rows of each linear layer equal singular values, twice their root mean
-square (under Muon up to three times, for long periods). Of what the signs miss, 80 % is kept outside those rows. With
-all weights, 40 % is kept in them, and the delay is at most three steps. Members train at a + μ v, where the agreed
-weights will be when their deltas arrive, and measure those from there. They estimate v from the updates.
+square. Under Muon that factor rises from 1 over nine periods, to as much as 3 if they are long. Of what the signs miss,
+80 % is kept outside those rows. With all weights the delay is at most three steps, and 40 % is kept in them, except
+under Muon. Members train at a + μ v, where the agreed weights will be when their deltas arrive, and measure those from
+there. They estimate v from the updates.
 
 What a member's signs miss stays in x_i - a, and is sent later. A member without samples only applies the updates. Each
 member keeps its own optimizer state. Adam divides by the gradient's magnitude, which has more noise on b_i samples than
 on all B. Its learning rate is therefore multiplied by (1 - μ) √(1/3 + 2/3 B / b_i), but at most by 2, and under
-momentum its first beta is at most 0.5. SGD needs no such correction.
+momentum its first beta is at most 0.5. Muon's momentum is then at most 0.7, and its rate decays by a fifth less. SGD
+needs no such correction.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ from shoal.compress import parse
 from shoal.core.state import Block
 from shoal.core.world import Key, Task
 from shoal.mixing._base import BaseMixing, options_of, update_work
-from shoal.mixing._deltas import StreamedDeltas
+from shoal.mixing._deltas import LEAN_BYTES, StreamedDeltas
 from shoal.mixing._encoding import CodecName, FeedbackOptions
 from shoal.mixing._lookups import add_lookups, sends_head_early
 from shoal.mixing._machines import MachineSum
@@ -117,7 +119,7 @@ class Options(FeedbackOptions):
 class Adaptive(BaseMixing):
     """Synchronous data parallelism in which members without samples are not waited for."""
 
-    traits = Traits(replicas_equal=True, gradients=True, reforms=True, forgets=True, vectors=4)
+    traits = Traits(replicas_equal=True, gradients=True, reforms=True, forgets=True, vectors=4, lean_bytes=LEAN_BYTES)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -266,7 +268,10 @@ class Adaptive(BaseMixing):
 
 
 def traits(options: Options | None) -> Traits:
-    return StreamedDeltas.traits if options is not None and options.period else Adaptive.traits
+    if options is not None and options.period:
+        return StreamedDeltas.traits
+    is_exact = options is None or (options.codec == "none" and not options.late)
+    return Adaptive.traits if is_exact else replace(Adaptive.traits, lean_bytes=None)
 
 
 def momentum_of(mixing: Mixing) -> float:

@@ -13,6 +13,11 @@ OVERLAP = 2
 times."""
 MOST_UNDONE = 8
 """No more rounds than these can be undone."""
+SLAB = 1 << 23
+"""The most elements that one operator of a round takes, so that its temporaries do not grow with the model. It is a
+multiple of the blocks of signs."""
+ROUND_SLABS = 8
+"""The most temporaries of that size. An owner's step may need them while a pass runs."""
 
 
 def agree_on_parameters(blocks: Iterable[Block]) -> None:

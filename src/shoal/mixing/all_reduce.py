@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
 from pydantic import Field
@@ -44,7 +45,9 @@ class AllReduce(BaseMixing):
     weights and use counts are never compressed.
     """
 
-    traits = Traits(replicas_equal=True, gradients=True, lends=True, hides=True, reforms=True, factors=True)
+    traits = Traits(
+        replicas_equal=True, gradients=True, lends=True, hides=True, reforms=True, factors=True, lean_bytes=0.0
+    )
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -84,6 +87,11 @@ class AllReduce(BaseMixing):
             tag = Tag("reduce", t, block.key)
             order = self._orders[peers]
             await self.world.collective("sum", wire, peers, tag, nbytes=block.wire_nbytes, order=order)
+
+
+def traits(options: Options | None) -> Traits:
+    is_exact = options is None or is_dense(parse(options.codec))
+    return AllReduce.traits if is_exact else replace(AllReduce.traits, lean_bytes=None)
 
 
 strategy = AllReduce

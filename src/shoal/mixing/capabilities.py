@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol, cast
 
 from torch import Tensor
@@ -83,9 +83,9 @@ class Rounds(Mixing, Protocol):
         """Take back the last `rounds`, which a failure has kept from another member."""
         ...
 
-    def replaced(self) -> Sequence[Mapping[Block, tuple[slice, Tensor]]]:
-        """For each of the `undoable_rounds`, the latest first: the part of each bucket's agreed weights that it has
-        changed, and the values before it."""
+    def replaced(self, rounds: int) -> Iterator[tuple[int, Block, slice, Tensor]]:
+        """The parts of the agreed weights that the last of the `undoable_rounds` have changed. Each comes with the
+        number of later rounds, and with its values before the change; a later change comes first."""
         ...
 
     def due(self, t: int) -> Sequence[slice]:

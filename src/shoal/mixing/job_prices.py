@@ -6,12 +6,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from shoal.core.plan import Plan
+from shoal.cluster import Device
+from shoal.core.plan import Plan, Segment
+from shoal.core.state.layout import block_bytes
 from shoal.job import Job
 from shoal.mixing.cut_costs import cut_steps
 from shoal.mixing.group_links import Group
 from shoal.mixing.group_rule import effective_members, follows_rule
-from shoal.mixing.prices import ADAPTIVE, GRADIENTS, Deltas, Method, allowed_methods, method_of
+from shoal.mixing.prices import ADAPTIVE, CODING_PASSES, GRADIENTS, Deltas, Method, allowed_methods, method_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +33,15 @@ class ParameterGroup:
 def trains_all_weights(job: Job) -> bool:
     """Whether the members exchange the model's own weights, and not only the job's adapter or a shared script's."""
     return job.model.adapt.name == "none" and not job.model.args.get("is_adapter")
+
+
+def round_byte_s(device: Device, plan: Plan, segment: Segment) -> float:
+    """A worker's time for one of the bytes that streamed deltas touch. Lean state adds its transfers."""
+    bus_bytes = 0.0 if segment.traffic is None else segment.traffic.round_bus_bytes
+    touched_bytes = CODING_PASSES * sum(map(block_bytes, plan.blocks))
+    return (
+        1 / device.memory_bandwidth_bytes_per_s + bus_bytes / max(1, touched_bytes) / device.below_bandwidth_bytes_per_s
+    )
 
 
 def methods_for(job: Job, fixed: Mapping[str, Any], group: Group, *, elastic: bool = True) -> Iterator[Method]:

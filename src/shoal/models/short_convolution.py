@@ -7,6 +7,7 @@ token reads only as far back as its position, and a convolution is cached like a
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -14,6 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from shoal.models.swapping import swap
+from shoal.utils.transformers_private import attention_implementation
 
 LAYER_TYPE = "conv"
 
@@ -34,12 +36,22 @@ def kernel_sizes(config: Any) -> dict[int, int]:
 
 
 class _Decoder(nn.Module):
-    """Its layers pass unknown arguments on to their convolutions, but not ``position_ids``."""
+    """Its layers pass unknown arguments on to their convolutions, but not ``position_ids``.
 
-    def forward(self, *args: Any, **kwargs: Any) -> Any:
+    Without those it needs no masks. transformers would find that out by searching its own positions for packed samples,
+    which waits for the device.
+    """
+
+    def forward(self: Any, *args: Any, **kwargs: Any) -> Any:
         if (positions := kwargs.get("position_ids")) is not None:
             kwargs["token_positions"] = positions
+        elif _has_whole_windows(args, kwargs) and attention_implementation(self.config) == "sdpa":
+            kwargs["attention_mask"] = dict.fromkeys(self.config.layer_types)
         return super().forward(*args, **kwargs)
+
+
+def _has_whole_windows(args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    return len(args) <= 1 and kwargs.get("attention_mask") is None and kwargs.get("past_key_values") is None
 
 
 class _Convolution(nn.Module):

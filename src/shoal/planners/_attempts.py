@@ -1,17 +1,17 @@
 """Run a job's planner with the first memory settings that fit.
 
 If a job leaves the settings open, smaller micro-batches are tried first, since they cost no additional computation;
-then checkpointing, again with the largest micro-batches first; and offloading last. Planning takes seconds, so settings
+then checkpointing, again with the largest micro-batches first; and offloading last. A job that suits lean state takes
+the fastest form of that, if one fits. Planning takes seconds, so settings
 that cannot fit are ruled out beforehand. A GPU's remaining memory then goes to longer rows of packed records.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
-from functools import partial
 
 from torch import nn
 
@@ -19,11 +19,12 @@ from shoal.cluster import Cluster
 from shoal.core import loading
 from shoal.core.loading import LoadedJob
 from shoal.core.plan import Plan
-from shoal.core.streaming import refusal
+from shoal.core.streaming import LEAN, refusal
 from shoal.data.packing import fill_of
 from shoal.job import AUTO, Job
 from shoal.planners import sync
 from shoal.planners._check import DoesNotFit
+from shoal.planners._counted import with_traffic
 from shoal.planners._problem import has_flag, micro_size, pose_cut, pose_whole, with_memory
 from shoal.planners._protocol import Problem
 from shoal.planners._rows import with_long_rows, within_longest_row
@@ -31,11 +32,15 @@ from shoal.planners._scoring import Judge, Judged, Scoring
 from shoal.planners._shortage import explained, may_fit, state_fits
 from shoal.planners._tied_head import with_tied_head
 from shoal.planners._write_out import for_mean_sample
+from shoal.planners.lean_state import lean_choices, obstacle, usual_step_s
 from shoal.utils import registry
+from shoal.utils.registry import Chosen
 from shoal.utils.torch_private import BatchNormBase
 
 LEAST_NORMALISED = 8
 """No smaller micro-batch is chosen for a model with batch normalisation, whose statistics it would spoil."""
+
+Refusal = tuple[DoesNotFit, Job, Problem]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +83,8 @@ class Attempts:
         self._is_whole = has_flag(job, "whole")
         self._spreads = has_flag(job, "spreads")
         sync.check(job, whole=self._is_whole)
+        if job.memory.name == LEAN and (lacking := obstacle(job)):
+            raise job.error("memory.name", f"lean state needs {lacking}", hint='write "auto"')
         if job.memory.name != AUTO:
             for kind in {device.kind for device in cluster.devices}:
                 if (refused := refusal(job, job.memory.chosen, kind)) is not None:
@@ -93,12 +100,18 @@ class Attempts:
         self._row_limit = row_limit
         self._pose = pose_whole if self._is_whole else pose_cut
         self._all_devices = cluster
-        pose = partial(self._pose, job, cluster)
-        seen, problem = loading.inspect_job(job, pose) if loaded is None else pose(loaded)
+        self._known: dict[tuple[int, bool, str], Problem] = {}
+        seen = loading.inspect_job(job, self._inspect) if loaded is None else self._inspect(loaded)
         self.loaded = replace(seen, most_flops=math.inf)
-        self._known = {(job.batch.micro, job.plan.recompute): problem}
-        self._judged: dict[tuple[int, bool, bool], Judged] = {}
+        self._judged: dict[tuple[int, bool, str], Judged] = {}
         """For each memory setting. A site and the whole cluster have many candidates in common."""
+
+    def _inspect(self, loaded: LoadedJob) -> LoadedJob:
+        """Pose the first problem that will be needed, which shows whether the model must be measured in another way."""
+        self._lean = lean_choices(self.job, self.cluster, loaded.model)
+        job = _with_memory(self.job, self._lean[0]) if self._lean else self.job
+        seen, self._known[_key(job)] = self._pose(job, self.cluster, loaded)
+        return seen
 
     def within(self, part: Cluster) -> Attempts:
         """For some of the devices, if the planner cuts the model."""
@@ -121,7 +134,7 @@ class Attempts:
         )
 
     def posed(self, job: Job) -> Problem:
-        key = job.batch.micro, job.plan.recompute
+        key = _key(job)
         if key not in self._known:
             self._known[key] = self._pose(job, self._all_devices, self.loaded)[1]
         problem = self._known[key]
@@ -136,20 +149,42 @@ class Attempts:
         Raises:
             UserError: none has a plan; a memory error describes the most frugal settings.
         """
-        refused = None
-        for job, problem in self.settings():
+        refusals: list[Refusal] = []
+        for recompute in (False, True):
+            lean = (self._first_of(self._lean_settings(each, recompute), rival_s, refusals) for each in self._lean)
+            if solutions := [*filter(None, lean)]:
+                fastest = min(solutions, key=lambda each: usual_step_s(each.job, self.cluster, each.plan))
+                return replace(fastest, job=fastest.job.with_values({"memory": self.job.memory}))
+        if self.job.memory.name != LEAN and (solution := self._first_of(self.settings(), rival_s, refusals)):
+            return solution
+        raise explained(*refusals[-1])
+
+    def _first_of(
+        self, settings: Iterable[tuple[Job, Problem]], rival_s: float, refusals: list[Refusal]
+    ) -> Solution | None:
+        """The solution for the first of `settings` that fits. Adds to `refusals` for the others."""
+        for job, problem in settings:
             try:
                 best = self._best(job, problem, rival_s)
             except DoesNotFit as error:
-                refused = error, job, problem
-            else:
-                if self._is_whole:
-                    micro = micro_size(self.job, self.cluster)
-                    best = with_long_rows(job, problem, self.loaded, best, micro=micro, limit=self._row_limit)
-                    best = with_tied_head(best, self.loaded, job.batch.micro)
-                return Solution(job, for_mean_sample(best, self.loaded.corpus), problem)
-        assert refused is not None
-        raise explained(*refused)
+                refusals.append((error, job, problem))
+                continue
+            if self._is_whole:
+                micro = micro_size(self.job, self.cluster)
+                best = with_long_rows(job, problem, self.loaded, best, micro=micro, limit=self._row_limit)
+                best = with_tied_head(best, self.loaded, job.batch.micro)
+                best = with_traffic(job, self._all_devices, self.loaded, best)
+            return Solution(job, for_mean_sample(best, self.loaded.corpus), problem)
+        return None
+
+    def _lean_settings(self, chosen: Chosen, recompute: bool) -> Iterator[tuple[Job, Problem]]:
+        """As `settings`, for one form of lean state. The last is always tried only if the job names it."""
+        jobs, _ = self._resident_and_offloading()
+        alike = [_with_memory(job, chosen) for job in jobs if job.plan.recompute == recompute]
+        possible = may_fit(self.posed(_with_memory(self.job, chosen)), 0)
+        for job in alike:
+            if (job is alike[-1] and self.job.memory.name == LEAN) or (possible and self._may_fit(job, alike)):
+                yield job, self.posed(job)
 
     def settings(self) -> Iterator[tuple[Job, Problem]]:
         """The settings that may fit, and always the last, whose error reports how much memory is lacking."""
@@ -192,11 +227,20 @@ class Attempts:
         self.progress(phase)
         problem = replace(problem, progress=lambda doing: self.progress(f"{phase}: {doing}"))
         full_length_s = rival_s / fill_of(self.loaded.corpus)  # candidates are scored for samples of full length
-        known = self._judged.setdefault((job.batch.micro, problem.recompute, problem.memory == AUTO), {})
+        known = self._judged.setdefault((job.batch.micro, problem.recompute, repr(problem.memory)), {})
         scoring = Scoring(job, problem, self.loaded.model, self.judge, rival_s=full_length_s, known=known)
         options = job.options.get("planners") or registry.NoOptions()
         draft = registry.strategy("planners", job.plan.name)(problem, options, scoring)
         return replace(scoring.plan(draft), found_by=draft.found_by)
+
+
+def _key(job: Job) -> tuple[int, bool, str]:
+    return job.batch.micro, job.plan.recompute, repr(job.memory.chosen) if job.memory.name == LEAN else ""
+
+
+def _with_memory(job: Job, chosen: Chosen) -> Job:
+    name, options = registry.split(chosen)
+    return job.with_values({"memory": type(job.memory).model_validate({"name": name, **options})})
 
 
 def _smaller_micro_batches(job: Job, model: nn.Module, largest: int) -> list[Job]:

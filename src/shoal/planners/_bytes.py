@@ -7,6 +7,7 @@ from torch import nn
 
 from shoal import mixing, optim
 from shoal.core import loading
+from shoal.core.state.matrices import divide
 from shoal.job import Job
 from shoal.planners._protocol import Sharded
 
@@ -16,6 +17,15 @@ def state_bytes_per_element(job: Job) -> float:
     options = job.options
     mixed = mixing.traits_of(job.mixing.name, options.get("mixing")).vectors
     return loading.DTYPES[job.run.precision].itemsize * (2.0 + mixed + _optimizer_vectors(job))
+
+
+def unkept_bytes_per_element(job: Job, model: nn.Module) -> float:
+    """The part of `state_bytes_per_element` that the whole `model` saves: Muon keeps one vector for a matrix."""
+    if job.optimizer.name != "muon" or sharded(job, model).vectors:
+        return 0.0
+    sizes = {name: p.numel() for name, p in model.named_parameters() if p.requires_grad}
+    hidden = sum(sizes.get(name, 0) for name in divide(model).hidden)
+    return loading.DTYPES[job.run.precision].itemsize * hidden / sum(sizes.values())
 
 
 def sharded(job: Job, model: nn.Module) -> Sharded:

@@ -150,6 +150,12 @@ class Parts:
         """The layers of `stage`, or the pages of the whole model, with their seconds for a micro-batch."""
         device, work = self.problem.cluster.device(stage.device), self.work(stage)
         forward, backward = (self._seconds(device, work, kind, micro, recompute) for kind in "FB")
+        if self.problem.lean is not None:
+            (layer,) = self.problem.graph.layers
+            saved = self.chain.padded(layer.saved_fixed_bytes - self.problem.forgotten_bytes)
+            sizes = {"parameters": layer.parameter_bytes, "gradients": self.chain.trained_bytes[0], "saved": saved}
+            times = {"forward_s": forward, "backward_s": backward}
+            return (Piece(**sizes, **times, state=work.state_bytes, unit=None, lean=self.problem.lean),)
         if self.problem.pages:
             kept = self.problem.recomputed_share if recompute else 1.0
             return tuple(

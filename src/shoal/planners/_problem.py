@@ -19,17 +19,18 @@ from shoal.core.graph.modules.factors import linear_maps
 from shoal.core.graph.opgraph import LinearMap
 from shoal.core.inputs import largest_token
 from shoal.core.loading import LoadedJob
-from shoal.core.streaming import refusal
+from shoal.core.streaming import LEAN, refusal
 from shoal.data.packing import dynamically_packed, fill_of
 from shoal.job import AUTO, Job
 from shoal.models.decoding import cache_elements
 from shoal.planners import _profile, sync
 from shoal.planners._blocks import blocks_of
-from shoal.planners._bytes import arriving_bytes_per_element, sharded, state_bytes_per_element
+from shoal.planners._bytes import arriving_bytes_per_element, sharded, state_bytes_per_element, unkept_bytes_per_element
 from shoal.planners._durations import Durations, durations, of_modules, whole
 from shoal.planners._expert_placement import elsewhere
 from shoal.planners._pages import pages_of
 from shoal.planners._protocol import Problem, Took
+from shoal.planners.lean_state import cast_names, lean_sizes
 from shoal.planners.overhead import is_miniature, overhead_of
 from shoal.utils import kernels, registry
 from shoal.utils.gpu import autocast
@@ -129,8 +130,11 @@ def _largest_id(loaded: LoadedJob) -> int:
 
 def pose_whole(job: Job, cluster: Cluster, loaded: LoadedJob) -> tuple[LoadedJob, Problem]:
     """The problem for a planner that does not cut the model, whose cost is measured by one pass."""
+    is_lean = job.memory.name == LEAN
     servers, kinds = sync.servers(job, cluster.peers), {device.kind for device in cluster.devices}
-    seen, share, took = _profiled(job, cluster, loaded), 1.0, dict[tuple[str, str], Took]()
+    seen = profiled(job, cluster, loaded, lean=is_lean)
+    share = 1.0
+    took = dict[tuple[str, str], Took]()
     if job.plan.profile is not None:
         captured = loading.capture(job, loaded)
         took = whole(_timed(job, cluster, captured, loaded), costs.WHOLE, _blocks(captured, loaded))
@@ -141,8 +145,12 @@ def pose_whole(job: Job, cluster: Cluster, loaded: LoadedJob) -> tuple[LoadedJob
     graph = costs.as_graph(loaded.model, seen, share=share, elsewhere=spared)
     problem = _problem(job, cluster, graph, servers=servers, durations=took, linear=_fewer_bytes(job, loaded))
     problem = _of_workers(job, problem, loaded, seen.mapped_share)
+    unkept_bytes = unkept_bytes_per_element(job, loaded.model)
+    problem = replace(problem, state_bytes_per_element=problem.state_bytes_per_element - unkept_bytes)
     if job.plan.recompute:
         problem = replace(problem, forgotten_bytes=_forgotten(job, cluster, loaded, seen.pass_bytes))
+    if is_lean:
+        return loaded, replace(problem, memory=job.memory.chosen, lean=lean_sizes(job, loaded.model))
     if job.memory.name in (AUTO, "resident"):
         return loaded, problem
     return loaded, with_memory(job, cluster, loaded, problem, job.memory.chosen)
@@ -167,7 +175,7 @@ def _fewer_bytes(job: Job, loaded: LoadedJob) -> tuple[LinearMap, ...]:
 
 def _forgotten(job: Job, cluster: Cluster, loaded: LoadedJob, kept: float) -> float:
     """The part of a pass's `kept` bytes that activation checkpointing saves."""
-    return max(0.0, kept - _profiled(job, cluster, loaded, recompute=True).pass_bytes)
+    return max(0.0, kept - profiled(job, cluster, loaded, recompute=True, lean=job.memory.name == LEAN).pass_bytes)
 
 
 def row_profile(job: Job, cluster: Cluster, loaded: LoadedJob, tokens: int) -> costs.Profile:
@@ -177,7 +185,8 @@ def row_profile(job: Job, cluster: Cluster, loaded: LoadedJob, tokens: int) -> c
     return _profile_of(job, cluster, loaded, train.dearest_row(tokens), 1, recompute=job.plan.recompute)
 
 
-def _profiled(job: Job, cluster: Cluster, loaded: LoadedJob, **how: bool) -> costs.Profile:
+def profiled(job: Job, cluster: Cluster, loaded: LoadedJob, **how: bool) -> costs.Profile:
+    """Of a micro-batch. `how` has flags of `costs.profile`, and ``lean`` for the working copies of lean state."""
     dtype, corpus = loading.DTYPES[job.run.precision], loaded.corpus.train
     free = fake_tensors.has_fake_parameters(loaded.model)  # then use a full micro-batch: memory is not linear in it
     samples = [k % len(corpus) for k in range(micro_size(job, cluster) if free else 2)]
@@ -204,6 +213,7 @@ def _profile_of(
 def _measured(
     job: Job, cluster: Cluster, loaded: LoadedJob, batch: tuple[torch.Tensor, ...], micro: int, **how: bool
 ) -> costs.Profile:
+    is_lean = how.pop("lean", False)
     with _kernels_of(cluster):
         return costs.profile(
             loaded.model,
@@ -213,9 +223,10 @@ def _measured(
             precision=autocast(torch.device("cpu"), job.run.precision),
             most_flops=loaded.most_flops,
             largest=_largest_id(loaded),
-            large_apart=not is_miniature(loaded.model),
+            large_apart=not (is_lean or is_miniature(loaded.model)),
             shorten=job.model.uses_transformers,
             skips_masked=job.model.kernels == "fused",
+            cast=cast_names(job, loaded.model) if is_lean else (),
             **how,
         )
 
@@ -242,11 +253,11 @@ def with_memory(job: Job, cluster: Cluster, loaded: LoadedJob, problem: Problem,
     (layer,), forgotten = problem.graph.layers, problem.forgotten_bytes
     if chosen == AUTO and not problem.recompute:
         forgotten = _forgotten(job, cluster, loaded, layer.saved_fixed_bytes)
-    passing = min(_profiled(job, cluster, loaded, saved_below=True).pass_bytes, layer.saved_fixed_bytes)
+    passing = min(profiled(job, cluster, loaded, saved_below=True).pass_bytes, layer.saved_fixed_bytes)
     saved_bytes = layer.saved_fixed_bytes - passing
     recomputed_share = 1.0
     if saved_bytes and (chosen == AUTO or problem.recompute):
-        recomputing = _profiled(job, cluster, loaded, recompute=True, saved_below=True).pass_bytes
+        recomputing = profiled(job, cluster, loaded, recompute=True, saved_below=True).pass_bytes
         recomputed_share = max(0.0, layer.saved_fixed_bytes - forgotten - recomputing) / saved_bytes
     order = [name for op in problem.graph.ops for name in op.parameters]
     groups = sync.groups_of(job, order)

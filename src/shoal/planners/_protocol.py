@@ -12,6 +12,7 @@ from shoal.cluster import Cluster
 from shoal.core.graph import OpGraph
 from shoal.core.graph.opgraph import LinearMap
 from shoal.core.plan import Experts, Page
+from shoal.memory import LeanSizes
 from shoal.planners._cases import Case
 from shoal.planners._fit import OffloadChoice
 from shoal.planners.overhead import Overhead
@@ -71,6 +72,7 @@ class Problem:
             each device.
         refuses: (offloading strategy, device kind) → whether a worker would reject it.
         pages: the offloading units of an uncut model, if it may be offloaded.
+        lean: the sizes of its vectors, if `memory` is lean state.
         forgotten_bytes: activation bytes that `recompute` saves for an uncut model.
         recomputed_share: the share of the `pages`' saved bytes that can still be offloaded with `recompute`.
         queue: micro-batches that may wait for a device which returns no gradients.
@@ -102,6 +104,7 @@ class Problem:
     memory: Chosen = "resident"
     refuses: Callable[[Chosen, str], bool] = lambda chosen, kind: False
     pages: tuple[Page, ...] = ()
+    lean: LeanSizes | None = None
     forgotten_bytes: float = 0.0
     recomputed_share: float = 1.0
     queue: int = 8

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from shoal.job import AUTO, Job
-from shoal.memory import make
+from shoal.memory import Part, cost, make
 from shoal.planners._chain import Chain
 from shoal.planners._check import DoesNotFit
 from shoal.planners._estimate import Estimator
@@ -46,6 +46,8 @@ def state_fits(problem: Problem) -> bool:
 
 def may_fit(problem: Problem, micro: int) -> bool:
     """False if micro-batches of `micro` samples, at most `Problem.micro`, are known not to fit."""
+    if problem.lean is not None:
+        return _may_fit_lean(problem, micro)
     if not state_fits(problem):
         return False
     if problem.memory != "resident" or problem.sharded.vectors:
@@ -58,6 +60,19 @@ def may_fit(problem: Problem, micro: int) -> bool:
         return True
     fences = Fences(Estimator(replace(problem, micro=micro)), tolerance=0.0)
     return any(squeezed(fences, problem.batch, micro))
+
+
+def _may_fit_lean(problem: Problem, micro: int) -> bool:
+    (layer,) = problem.graph.layers
+    passing = (layer.saved_fixed_bytes - problem.forgotten_bytes) * micro / problem.micro
+    gradients = Chain(problem).trained_bytes[0]
+    part = Part(parameters=layer.parameter_bytes, gradients=gradients, state=0.0, saved=passing, lean=problem.lean)
+    memory = Memory(problem.cluster, problem.overhead)
+    needed = cost(problem.memory, [part])
+    peers = problem.cluster.peers
+    return all(
+        needed.device_bytes <= memory.capacity(each) and needed.below_bytes <= memory.room_below(each) for each in peers
+    )
 
 
 def explained(error: DoesNotFit, job: Job, problem: Problem) -> DoesNotFit:

@@ -72,6 +72,7 @@ def fit(
     progress: Callable[[str], None] = lambda doing: None,
     selective: bool = False,
     row_limit: int = 0,
+    loaded: LoadedJob | None = None,
 ) -> Fitted:
     """As `plan`, but ``batch.micro`` and ``plan.recompute`` are chosen to fit into memory if `job` does not set them.
     Offloading is the last resort.
@@ -80,9 +81,10 @@ def fit(
         progress: called with the name of each phase.
         selective: the caller gives unused memory to activations, so the cuts are chosen for less recomputation.
         row_limit: a GPU's rows may have this many positions, even if ``batch.micro`` samples have fewer.
+        loaded: as for `plan`.
     """
     progress("planning: measuring the model's layers")
-    attempts = Attempts(job, cluster, None, judge, progress=progress, selective=selective, row_limit=row_limit)
+    attempts = Attempts(job, cluster, loaded, judge, progress=progress, selective=selective, row_limit=row_limit)
     solution = _solved(attempts)
     fitting_job, fitting_plan = solution.job, solution.plan
     policy = [f'mixing.policy = "{job.mixing.policy}": {job.mixing.reason}'] if job.mixing.reason else []

@@ -303,8 +303,13 @@ def _described(kind: str, index: int) -> GpuInfo:
 
 def autocast(device: torch.device, precision: str) -> AbstractContextManager[object]:
     """The context for forward passes at this value of ``run.precision``; "auto" counts as float32."""
-    is_lowered = precision in AUTOCAST and device.type not in _widened
-    return torch.autocast(device.type, AUTOCAST[precision]) if is_lowered else nullcontext()
+    dtype = working_dtype(device, precision)
+    return nullcontext() if dtype is None else torch.autocast(device.type, dtype)
+
+
+def working_dtype(device: torch.device, precision: str) -> torch.dtype | None:
+    """The 16-bit type to which `autocast` casts the operands of matrix products; None if it casts nothing."""
+    return None if device.type in _widened else AUTOCAST.get(precision)
 
 
 def widen(device: torch.device, wanted: bool) -> None:

@@ -17,10 +17,13 @@ from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from shoal.utils.devices import stores_attention_scores
-from shoal.utils.gpu import AUTOCAST, has_streams, is_gpu
+from shoal.utils.gpu import AUTOCAST, has_streams, is_gpu, precision_on, prefers_float16, working_dtype
+from shoal.utils.installation import pip_command
 from shoal.utils.system import IS_WINDOWS
 
 SHAPE_STEP = 64
+TRITONS = {"2.10": "3.6", "2.11": "3.6", "2.12": "3.7", "2.13": "3.7", "2.14": "3.8", "2.16": "3.9"}
+"""A release of torch → that of Triton which it needs."""
 NO_COMPILER = "TORCHDYNAMO_DISABLE"
 _plain: list[ExitStack] = []
 planning_for_gpu = ContextVar("planning_for_gpu", default="")
@@ -58,6 +61,13 @@ def are_plain() -> bool:
 def plain_attention() -> AbstractContextManager[object]:
     """A context in which attention, in all threads, stores its scores."""
     return sdpa_kernel(SDPBackend.MATH)
+
+
+def fastest_dtype(device: torch.device) -> torch.dtype:
+    """The type of the fastest matrix products on `device` that can be trusted. An emulated one is slower than
+    float32."""
+    precision = "float16" if prefers_float16(device) else precision_on(device, "auto")
+    return (None if are_plain() else working_dtype(device, precision)) or torch.float32
 
 
 def has_fused_optimizers(device: torch.device) -> bool:
@@ -108,10 +118,18 @@ def compiler_problem(device: torch.device) -> str:
     if not has_streams(device):
         return f"Shoal does not compile for {device.type}"
     if find_spec("triton") is None:
-        return "Triton is not installed" + (", and torch for Windows comes without it" if IS_WINDOWS else "")
+        return f"Triton is not installed; {_windows_remedy()}" if IS_WINDOWS else "Triton is not installed"
     if device.type == "cuda" and torch.version.hip is None and torch.cuda.get_device_capability(device)[0] < 7:
         return "this card is too old for Triton"
     return ""
+
+
+def _windows_remedy() -> str:
+    """torch for Windows comes without Triton, and each of its releases needs another."""
+    release = ".".join(torch.__version__.split(".")[:2])
+    if release not in TRITONS:
+        return f"install the version of triton-windows that its README names for torch {release}"
+    return f"run `{pip_command('install', f'triton-windows=={TRITONS[release]}.*')}`"
 
 
 def suits_compiled_code(weight: Tensor) -> bool:

@@ -9,7 +9,8 @@ from __future__ import annotations
 import hashlib
 import math
 import weakref
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from enum import Enum, auto
 
 import torch
@@ -193,6 +194,19 @@ def mark_base_weight(tensor: Tensor) -> None:
 
 def is_base_weight(tensor: Tensor) -> bool:
     return getattr(tensor, "shoal_given", False)
+
+
+@contextmanager
+def replaced_data(pairs: Sequence[tuple[Tensor, Tensor]]) -> Iterator[None]:
+    """A context in which the first tensor of each pair has the memory, the dtype and the device of the second."""
+    originals = [tensor.data for tensor, _ in pairs]
+    try:
+        for tensor, replacement in pairs:
+            tensor.data = replacement
+        yield
+    finally:
+        for (tensor, _), original in zip(pairs, originals, strict=True):
+            tensor.data = original
 
 
 def stand_in(like: Tensor, device: torch.device) -> Tensor:

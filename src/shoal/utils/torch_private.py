@@ -160,6 +160,12 @@ def storage_id(storage: torch.UntypedStorage) -> int:
     return storage._cdata
 
 
+def is_only_view(tensor: Tensor) -> bool:
+    """Whether no other tensor has the storage of this one."""
+    storage = tensor.untyped_storage()
+    return _C._storage_Use_Count(storage._cdata) <= 2  # the Python object of the storage counts too
+
+
 def tensor_version(tensor: Tensor) -> int:
     """How often the tensor, or a view of it, has been written in place."""
     return tensor._version

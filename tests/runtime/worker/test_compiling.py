@@ -270,6 +270,16 @@ def test_a_card_needs_triton(
     assert compiling.obstacle(job, plan, plan.peers[0], loading.load(job), CUDA).partition(",")[0] == problem
 
 
+@pytest.mark.parametrize(("release", "remedy"), [("2.13.0+cu130", "triton-windows==3.7.*"), ("9.1", "for torch 9.1")])
+def test_windows_is_told_the_triton_that_suits_its_torch(
+    monkeypatch: pytest.MonkeyPatch, release: str, remedy: str
+) -> None:
+    monkeypatch.setattr(kernels, "find_spec", lambda name: None)
+    monkeypatch.setattr(kernels, "IS_WINDOWS", True)
+    monkeypatch.setattr(torch, "__version__", release)
+    assert remedy in kernels.compiler_problem(CUDA)
+
+
 def test_auto_compiles_long_runs_on_cuda(make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch) -> None:
     """A step takes an RTX 3060 about a second."""
     plan = planning.plan(make_job(), clusters.local(1))

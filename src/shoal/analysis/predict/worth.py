@@ -6,6 +6,7 @@ would send. Where a run measures a member's passes, this replays them.
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -14,17 +15,20 @@ from shoal.cluster import Cluster
 from shoal.cluster.cards import MOST_CARDS, OPERATORS_PER_LAYER, OPERATORS_PER_NEW_LAYER, Card, device_names, homes
 from shoal.cluster.pass_cost import PassCost
 from shoal.core.graph.layers import repeated
+from shoal.core.streaming import has_lean_state
 from shoal.core.world import Peer
 from shoal.errors import Notice
 from shoal.job import Job
 from shoal.job.tables import Compression
 from shoal.mixing.cut_costs import cut_steps, unmeasured_codecs
 from shoal.mixing.group_links import Sizes
-from shoal.mixing.job_prices import trains_all_weights
+from shoal.mixing.job_prices import round_byte_s, trains_all_weights
 from shoal.mixing.loss_costs import worth_range
+from shoal.mixing.prices import LINK_LOAD
 from shoal.runtime.elastic.decision import Decision, Role, decide
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.replicas.assignment import Assignment
+from shoal.runtime.elastic.replicas.bases import MOST_PARTINGS
 from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
 from shoal.runtime.elastic.reports import Compute, MemberLinks, MemberReport, Wishes
@@ -36,10 +40,12 @@ from shoal.runtime.preparation.arrangement import Arrangement, Arranger, Replica
 from shoal.runtime.preparation.defaults import open_defaults
 from shoal.runtime.preparation.holding import FROZEN, Holder
 from shoal.runtime.preparation.resources import less_overhead
+from shoal.runtime.processes.monitors import checkpoint_bytes
 from shoal.utils.text import plural
 
 NOTICEABLE = 1.02
 """The least gain for which more friends are said to help."""
+WEIGHT_BYTES = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,6 +79,7 @@ class Worth:
         method: how they train together.
         unmeasured: the respects in which `together_s` is extrapolated from the measured costs in loss.
         sent_bytes: what each worker uploads for the progress of one step, and also downloads; None in a pool.
+        disk_bytes: what a member's checkpoints and copies of earlier weights take.
         corpus_bytes: the tokens that the run trains on, if members get only their own shards.
         with_more: the size of a group with further cards like the last → its worth, up to the size beyond which one
             more friend does not help. None if that was not predicted.
@@ -94,6 +101,7 @@ class Worth:
     method: str
     unmeasured: Sequence[str] = ()
     sent_bytes: float | None = None
+    disk_bytes: float | None = None
     corpus_bytes: int | None = None
     with_more: Mapping[int, float] | None = None
     with_more_ranges: Mapping[int, tuple[float, float]] | None = None
@@ -115,11 +123,17 @@ class Homes:
 
     Args:
         job: as ``shoal finetune`` has chosen it, with its steps.
+        main_bytes: as for `homes`.
+        corpus_bytes: the tokens of the run, if the host sends each member its shards.
     """
 
-    def __init__(self, job: Job, uplink_bytes_per_s: float) -> None:
+    def __init__(
+        self, job: Job, uplink_bytes_per_s: float, *, main_bytes: float = 0.0, corpus_bytes: int | None = None
+    ) -> None:
         self.job = job
         self.uplink_bytes_per_s = uplink_bytes_per_s
+        self.corpus_bytes = corpus_bytes
+        self._main_bytes = main_bytes
         self.arranger = Arranger(
             job.with_values({"plan.name": "data-parallel", "compress": Compression()}), elsewhere=True
         )
@@ -130,7 +144,9 @@ class Homes:
         model = self.job.model
         is_new = model.pretrained is None and model.uses_transformers and model.adapt.name == "none"
         operators = OPERATORS_PER_NEW_LAYER if is_new else OPERATORS_PER_LAYER
-        return homes(cards, self.uplink_bytes_per_s, layers=self._layers, operators=operators)
+        return homes(
+            cards, self.uplink_bytes_per_s, layers=self._layers, operators=operators, main_bytes=self._main_bytes
+        )
 
     def decide(self, host: Card, *, may_quantise: bool) -> tuple[str, str]:
         """The format of the weights that a host with this card takes, and the line that explains it."""
@@ -151,24 +167,38 @@ class Homes:
 
 
 def predict_worth(
-    job: Job, cards: Sequence[Card], uplink_bytes_per_s: float, *, may_quantise: bool, looks_ahead: bool = False
+    job: Job,
+    cards: Sequence[Card],
+    uplink_bytes_per_s: float,
+    *,
+    may_quantise: bool,
+    looks_ahead: bool = False,
+    main_bytes: float = 0.0,
 ) -> Worth:
+    """As `group_worth`, for the `Homes` of `job`."""
+    group = Homes(job, uplink_bytes_per_s, main_bytes=main_bytes)
+    return group_worth(group, cards, may_quantise=may_quantise, looks_ahead=looks_ahead)
+
+
+def asks_for_pool(job: Job) -> bool:
+    with warnings.catch_warnings(action="ignore", category=Notice):
+        return is_pooled(open_defaults(job))
+
+
+def group_worth(group: Homes, cards: Sequence[Card], *, may_quantise: bool, looks_ahead: bool = False) -> Worth:
     """The worth of the friends with the later `cards` to a host with the first.
 
     Args:
-        job: as ``shoal finetune`` has chosen it, with its steps.
         looks_ahead: predict `Worth.with_more` too, unless the members form a pool.
 
     Raises:
         UserError: the job cannot be planned.
     """
-    group = Homes(job, uplink_bytes_per_s)
-    with warnings.catch_warnings(action="ignore", category=Notice):
-        asks_for_pool = is_pooled(open_defaults(job))
-    may_quantise = may_quantise and not asks_for_pool
+    as_pool = asks_for_pool(group.job)
+    may_quantise = may_quantise and not as_pool
     frozen, weights = group.decide(cards[0], may_quantise=may_quantise)
-    prediction = _with_format(group, cards, frozen, weights, as_pool=asks_for_pool)
-    if looks_ahead and not asks_for_pool and prediction.worth is not None:
+    prediction = _with_format(group, cards, frozen, weights, as_pool=as_pool)
+    if looks_ahead and not as_pool and prediction.worth is not None:
         prediction = _with_more(group, cards, prediction)
     is_tight = any(friend.step_s is None or friend.offloads for friend in prediction.members[1:])
     if may_quantise and frozen != "nf4" and is_tight and prediction.alone_s is not None:
@@ -189,11 +219,22 @@ def _with_format(group: Homes, cards: Sequence[Card], frozen: str, weights: str,
         alone_s=members[0].step_s,
         together_s=None,
         method="",
+        corpus_bytes=group.corpus_bytes,
     )
     if as_pool or prediction.alone_s is None:
         return _as_pool(prediction, _stored_as(group.job, frozen), group.cluster(cards))
     replicas = {name: arrangement for name, arrangement in arrangements.items() if arrangement is not None}
-    return _as_replicas(prediction, replicas, group.cluster(cards))
+    return _with_shards(_as_replicas(prediction, replicas, group.cluster(cards)), group.uplink_bytes_per_s)
+
+
+def _with_shards(prediction: Worth, uplink_bytes_per_s: float) -> Worth:
+    """The host's uplink carries the friends' shards beside its updates."""
+    workers = sum(role is Role.WORKER for role in prediction.roles.values())
+    if not prediction.corpus_bytes or prediction.together_s is None or workers < 2:
+        return prediction
+    shard_bytes = prediction.corpus_bytes / prediction.steps * prediction.steps_per_exact_step * (1 - 1 / workers)
+    busy_s = (shard_bytes + (prediction.sent_bytes or 0.0)) / (LINK_LOAD * uplink_bytes_per_s)
+    return replace(prediction, together_s=min(prediction.alone_s or math.inf, max(prediction.together_s, busy_s)))
 
 
 def _with_more(group: Homes, cards: Sequence[Card], given: Worth) -> Worth:
@@ -288,6 +329,7 @@ def _as_replicas(prediction: Worth, replicas: Mapping[Peer, Arrangement], cluste
     return replace(
         prediction,
         sent_bytes=choice.method.sent_bytes(sizes, len(choice.workers)) / (choice.stride * choice.progress),
+        disk_bytes=_disk_bytes(hosted),
         alone_s=alone.order.choice.cost_s,
         together_s=together.order.choice.cost_s,
         step_s=together.order.choice.step_s,
@@ -296,6 +338,13 @@ def _as_replicas(prediction: Worth, replicas: Mapping[Peer, Arrangement], cluste
         method=together.reason or "the host trains alone",
         unmeasured=choice.unmeasured(steps=prediction.steps, all_weights=trains_all_weights(hosted.job)),
     )
+
+
+def _disk_bytes(hosted: Arrangement) -> float:
+    """One more checkpoint is written before the oldest is removed, and the last sound one may be kept beside them."""
+    elements = Sizes(hosted.plan.blocks).numel
+    checkpoints = (hosted.job.run.keep + 2) * (checkpoint_bytes(hosted.job, hosted.plan) + 2 * WEIGHT_BYTES * elements)
+    return checkpoints + (MOST_PARTINGS * WEIGHT_BYTES + 1) * elements
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -311,14 +360,14 @@ class _ReplayedCost(PassCost):
 def _compute(peer: Peer, alone: Arrangement) -> Compute:
     (replica,) = alone.replicas
     cost = _ReplayedCost(sample_s=1 / replica.speed, micro=alone.job.batch.size, replica=replica)
-    memory_byte_s = 1 / replica.device.memory_bandwidth_bytes_per_s
     return Compute(
         machine=peer,
         speed=cost.speed,
         pass_cost=cost,
         micro=alone.job.batch.micro,
         update_s=replica.update_s,
-        memory_byte_s=memory_byte_s,
+        memory_byte_s=round_byte_s(replica.device, alone.plan, replica.segment),
+        is_lean=has_lean_state(replica.segment),
     )
 
 

@@ -12,6 +12,7 @@ from shoal.cluster import Cluster, Device
 from shoal.core.pass_times import computation_s, work_of
 from shoal.core.plan import Plan, Route
 from shoal.core.state.layout import block_bytes
+from shoal.core.streaming import has_lean_state, offloads_weights
 from shoal.schedule import Action, Stages, Timed, draw, in_turns, replay, shared_orders
 from shoal.utils import registry, text
 
@@ -193,6 +194,9 @@ def _offloading(plan: Plan, devices: Sequence[str], cluster: Cluster) -> Iterato
             nbytes, room = sum(page.nbytes for s in own for page in s.pages), getattr(options, "room", None)
             through = "two buffers" if room is None else text.size(room)
             parts.append(f"{text.size(nbytes)} of parameters, which pass through {through}")
+        if has_lean_state(own[0]):
+            state = "the exact weights, the optimizer's state and that" if offloads_weights(own[0]) else "the state"
+            texts.append(f"lean state, with {state} of streamed deltas in {place}")
         if name == "offload" or getattr(options, "activations", None) is not None:
             parts.append("activations")
         if parts:

@@ -9,6 +9,7 @@ from shoal.cluster.local import GPU_FLOPS
 from shoal.core.assembly import LoadedJob
 from shoal.core.fusion import can_compile
 from shoal.core.plan import Plan
+from shoal.core.streaming import streams_weights
 from shoal.core.world import Peer
 from shoal.data.packing import dynamically_packed
 from shoal.job import AUTO, Job
@@ -38,8 +39,8 @@ def obstacle(job: Job, plan: Plan, me: Peer, loaded: LoadedJob, device: torch.de
     segments = plan.segments_of(me)
     if plan.experts is not None or any(segment.ops and segment.span is None for segment in segments):
         return "this plan does not run the model's own blocks"
-    if any(segment.memory != "resident" for segment in segments):
-        return "they are offloaded"
+    if any(map(streams_weights, segments)):
+        return "their weights are streamed"
     if loaded.task.makes_batches or dynamically_packed(loaded.corpus.train) is not None:
         return "the batches differ in length"
     if kernels.are_plain():

@@ -58,6 +58,24 @@ class FlopCount(DispatchMode):
         return out
 
 
+def is_product(func: Any) -> bool:
+    """Whether an operator's FLOPs are counted."""
+    return func.overloadpacket in _ATTENTION or func.overloadpacket in flop_registry
+
+
+def touches_memory(func: Any) -> bool:
+    """Whether an operator does more than to make a view or to allocate."""
+    return not (func.is_view or func is UNSAFE_VIEW or "empty" in func.overloadpacket.__name__)
+
+
+def distinct_bytes(tensor: Tensor) -> int:
+    """Its bytes without the repetitions of a broadcast."""
+    if tensor.layout != torch.strided:
+        return 0
+    sizes = (size for size, stride in zip(tensor.shape, tensor.stride(), strict=True) if stride)
+    return math.prod(sizes) * tensor.element_size()
+
+
 def tensors_in(value: Any) -> Iterable[Tensor]:
     """The tensors among an operator's arguments or results."""
     if isinstance(value, Tensor):

@@ -12,6 +12,7 @@ last micro-batch and masked tokens are thus weighted correctly, and a worker wit
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from itertools import groupby
 from typing import Any
@@ -22,10 +23,10 @@ from torch import Tensor, nn
 
 from shoal.core.plan import BlockSpec
 from shoal.core.state.layout import DTYPES, Layout, gradient_dtype, local_shape, slice_key
-from shoal.core.state.local_optimizer import LocalOptimizer, OptimizerFactory, Value
+from shoal.core.state.local_optimizer import LocalOptimizer, OptimizerFactory, Value, is_vector
 from shoal.core.state.loss_scale import LossScale
 from shoal.core.state.matrices import as_matrix
-from shoal.core.state.storage import Home, Vectors, home_of
+from shoal.core.state.storage import Home, LeanHome, Vectors, home_of
 from shoal.core.world import Key, Owners, Peer
 from shoal.errors import Race, UserError
 from shoal.utils.gpu import device_for, norm_in_float64
@@ -91,7 +92,7 @@ class Block:
         self.layout = Layout.of(spec)
         self.numel = self.layout.numel
         self._home = home or home_of(params)
-        self.x = self._home.zeros(self.numel, dtype, device)  # [numel]
+        self.x = self._home.weights(self.numel, dtype, device)  # [numel]
         # Zeros that take no memory, until there is a gradient to be written.
         self.wire = torch.zeros(1, dtype=gradient_dtype(dtype), device=device).expand(self.numel + 1 + len(spec.slices))
         self.g = self.wire[: self.numel]  # [numel]
@@ -138,7 +139,7 @@ class Block:
                 p.register_post_accumulate_grad_hook(hook)
             matrices = [as_matrix(v) if s.name in hidden else None for s, v in zip(spec.slices, tensors, strict=True)]
             outer = [(roles or {}).get(piece.name) for piece in spec.slices]
-            self.stepper = stepper = LocalOptimizer(self.x, self.layout, optimizer, matrices, self._home.keep, outer)
+            self.stepper = stepper = LocalOptimizer(self.x, self.layout, optimizer, self._home, matrices, outer)
             self.group = lambda: stepper.group
 
     @classmethod
@@ -162,10 +163,20 @@ class Block:
             raise Race(f"{self.spec.name}: written while a forward or backward pass may read it")
         self._home.store(self._parameter_views)
 
+    @property
+    def is_lean(self) -> bool:
+        """Whether the algorithm's state is offloaded although the gradient is not; see `shoal.memory.lean`."""
+        return isinstance(self._home, LeanHome)
+
+    @property
+    def momentum_dtype(self) -> torch.dtype:
+        """The type in which an algorithm stores vectors that tolerate rounding."""
+        return self._home.momentum_dtype(self.g.dtype)
+
     def allocate_wire(self) -> None:
         """Allocate `wire`, if that has not happened yet."""
         if not self.wire.stride(0):
-            self.wire = self._home.zeros(len(self.wire), self.wire.dtype, self.wire.device)
+            self.wire = self._home.gradient(len(self.wire), self.wire.dtype, self.wire.device)
             self.g = self.wire[: self.numel]
 
     def _view(self, flat: Tensor, k: int) -> Tensor:
@@ -359,7 +370,7 @@ class Block:
         for k, (piece, state) in enumerate(zip(self.spec.slices, states, strict=True)):
             fields: dict[str, Value] = {"model": self._view(self.x, k)}
             for name, value in state.items():
-                fields[f"optimizer.{name}"] = self._in_parameter_shape(k, value) if _is_vector(value) else value
+                fields[f"optimizer.{name}"] = self._in_parameter_shape(k, value) if is_vector(value) else value
             for name, value in self.mixing_state.items():
                 if value.ndim:
                     fields[f"mixing.{name}"] = self._view(value, k)
@@ -392,7 +403,7 @@ class Block:
                 for field, value in fields.items():
                     kind, _, name = field.partition(".")
                     if kind == "optimizer" and name:
-                        optimizer_states[k][name] = self._flattened(k, value) if _is_vector(value) else value
+                        optimizer_states[k][name] = self._flattened(k, value) if is_vector(value) else value
                     elif kind == "mixing" and name:
                         assert isinstance(value, Tensor)
                         if name not in mixing_state:
@@ -405,7 +416,8 @@ class Block:
                         self._write(self.x, k, value)
                     else:
                         raise UserError(f"checkpoint: {piece.name}: unknown field", value=field)
-            _check_fields(self.spec, optimizer_states)
+            matrices = set[int]() if self.stepper is None else self.stepper.orthogonalised
+            _check_fields(self.spec, optimizer_states, [start in matrices for start in self.layout.starts])
             if self.stepper is not None and self.stepped_here:
                 self.stepper.restore(optimizer_states)
             self._home.store(self._parameter_views)
@@ -439,6 +451,16 @@ class Block:
             )
 
 
+def step_each(blocks: Sequence[Block], scale: float) -> None:
+    """`Block.step` for all `blocks`. Where updates transfer their vectors, that overlaps with the other updates."""
+    with ExitStack() as stack:
+        for block in blocks:
+            if block.stepper is not None:
+                stack.enter_context(block.stepper.expecting_step())
+        for block in blocks:
+            block.step(scale=scale)
+
+
 def _call_if_alive(method: WeakMethod[Callable[..., None]], *arguments: Any) -> None:
     """The garbage collector cannot see through autograd's hooks, so a hook that held its bucket would never free it."""
     if (alive := method()) is not None:
@@ -460,11 +482,13 @@ def _check_params(spec: BlockSpec, params: Sequence[Tensor]) -> None:
             )
 
 
-def _check_fields(spec: BlockSpec, states: Sequence[Mapping[str, Value]]) -> None:
-    """A parameter has no optimizer state (it was never used) or all that the others have."""
-    expected = set().union(*states)
-    for piece, state in zip(spec.slices, states, strict=True):
-        missing = sorted(expected - state.keys())
+def _check_fields(spec: BlockSpec, states: Sequence[Mapping[str, Value]], are_matrices: Sequence[bool]) -> None:
+    """A parameter has no optimizer state (it was never used) or all that the others of its kind have."""
+    expected = {False: set[str](), True: set[str]()}
+    for state, is_matrix in zip(states, are_matrices, strict=True):
+        expected[is_matrix].update(state)
+    for piece, state, is_matrix in zip(spec.slices, states, are_matrices, strict=True):
+        missing = sorted(expected[is_matrix] - state.keys())
         if state and missing:
             raise UserError(f"checkpoint: {piece.name}: no optimizer state {missing[0]!r}")
 
@@ -494,8 +518,3 @@ def _square_of_mean(g: Tensor, weight: float, norm: float) -> float:
         norm = norm_in_float64(g)
     mean = norm / weight
     return mean * mean
-
-
-def _is_vector(value: Value) -> bool:
-    """A parameter's vector, as opposed to a step count."""
-    return isinstance(value, Tensor) and value.ndim > 0

@@ -150,15 +150,24 @@ def write_shard(
     name = shard_name(peer)
     texts = _texts(step, peer, scalars, meta)
     with writing(path / name, durable=True) as aside:
-        try:
-            safetensors.torch.save_file({key: _own(t) for key, t in tensors.items()}, aside, metadata=texts)
-        except safetensors.SafetensorError as error:
-            number = _OS_ERROR.search(str(error))
-            raise (OSError(int(number[1]), os.strerror(int(number[1]))) if number else OSError(str(error))) from error
+        _save(aside, tensors, texts)
         info = ShardInfo(peer=peer, file=name, nbytes=aside.stat().st_size, sha256=_digest(aside))
         sync(aside)  # some file systems report a full disk only now
         (path / MANIFEST).unlink(missing_ok=True)
         return info
+
+
+def _save(file: Path, tensors: Mapping[str, Tensor], texts: dict[str, str]) -> None:
+    """The library would copy all of a GPU's tensors to main memory before it writes one."""
+    has_known_dtypes = {t.dtype for t in tensors.values()} <= {*weight_files.DTYPES.values()}
+    if has_known_dtypes and (_have_aliases(tensors) or not all(t.is_cpu for t in tensors.values())):
+        weight_files.write(file, tensors, lambda tensor: tensor, texts)
+        return
+    try:
+        safetensors.torch.save_file({key: _own(t) for key, t in tensors.items()}, file, metadata=texts)
+    except safetensors.SafetensorError as error:
+        number = _OS_ERROR.search(str(error))
+        raise (OSError(int(number[1]), os.strerror(int(number[1]))) if number else OSError(str(error))) from error
 
 
 def write_weights(
@@ -177,7 +186,8 @@ def shard_in_memory(
     step: int, peer: Peer, tensors: Mapping[str, Tensor], scalars: Mapping[str, Scalar], meta: Mapping[str, Any]
 ) -> tuple[ShardInfo, bytes]:
     """The description and the content of the file that `write_shard` would write."""
-    own = {key: _own(t) for key, t in tensors.items()}
+    has_aliases = _have_aliases(tensors)
+    own = {key: _own(t.clone() if has_aliases else t) for key, t in tensors.items()}
     content = safetensors.torch.save(own, metadata=_texts(step, peer, scalars, meta))
     sha256 = hashlib.sha256(content).hexdigest()
     return ShardInfo(peer=peer, file=shard_name(peer), nbytes=len(content), sha256=sha256), content
@@ -338,6 +348,12 @@ def withdraw(folder: Path, step: int) -> None:
             file.unlink(missing_ok=True)
     with suppress(OSError):  # another peer was quicker, or there are files that are not ours
         path.rmdir()
+
+
+def _have_aliases(tensors: Mapping[str, Tensor]) -> bool:
+    """Whether two are the same memory, which the library refuses. An evaluated model may be the agreed weights."""
+    addresses = [t.data_ptr() for t in tensors.values() if t.ndim and t.numel()]
+    return len({*addresses}) < len(addresses)
 
 
 def _own(t: Tensor) -> Tensor:

@@ -2,19 +2,22 @@
 
 Stepping a bucket as one vector makes updates cheap. But it would apply weight decay and momentum to a parameter that
 had no gradient, so from the first such step on the optimizer gets one tensor per parameter, each with its own state and
-step count, as in an ordinary training loop. For elementwise optimizers both give the same values.
+step count, as in an ordinary training loop. For elementwise optimizers both give the same values. One that steps whole
+matrices gets single parameters from the start.
 """
 
 from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from shoal.core.state.layout import Layout
+from shoal.core.state.storage import Home
 from shoal.errors import UserError
 
 OptimizerFactory = Callable[[nn.Parameter], torch.optim.Optimizer]
@@ -31,9 +34,9 @@ class LocalOptimizer:
     """An elementwise `torch.optim.Optimizer` over the flat vector `x`, whose parameters lie as `layout` says.
 
     Args:
+        home: stores `x` and the state.
         matrices: rows and columns of each parameter that is a hidden matrix, for an optimizer that has a ``lay_out``
             (`shoal.optim.muon`), else None.
-        keep: moves a state vector to where it is stored.
         roles: "embedding" or "head" for each parameter that is one, for an optimizer that has an ``assign_roles``.
 
     Raises:
@@ -45,12 +48,13 @@ class LocalOptimizer:
         x: Tensor,
         layout: Layout,
         factory: OptimizerFactory,
+        home: Home,
         matrices: Sequence[tuple[int, int] | None] = (),
-        keep: Callable[[Tensor], Tensor] = lambda vector: vector,
         roles: Sequence[str | None] = (),
     ) -> None:
-        self._x, self._layout, self._keep = x, layout, keep
-        self._matrices = matrices or [None] * len(layout.starts)
+        self._x = x
+        self._layout = layout
+        self._home = home
         self._roles = roles or [None] * len(layout.starts)
         self._flat = nn.Parameter(x)  # shares x's memory and version counter
         self._parts: list[nn.Parameter] | None = None
@@ -62,27 +66,14 @@ class LocalOptimizer:
                 key="optimizer.name",
                 hint="use an elementwise optimizer",
             )
-        self._lay_out()
-
-    @property
-    def orthogonalised(self) -> set[int]:
-        """The first elements of the matrices that the optimizer steps as a whole."""
-        if not hasattr(self._optimizer, "lay_out"):
-            return set()
-        return {start for start, shape in zip(self._layout.starts, self._matrices, strict=True) if shape}
-
-    def _lay_out(self) -> None:
-        """Give the positions of the matrices to an optimizer that has a ``lay_out``."""
         self._assign_roles()
-        lay_out = getattr(self._optimizer, "lay_out", None)
-        if lay_out is None:
-            return
-        if self._parts is None:
-            placed = zip(self._layout.starts, self._matrices, strict=True)
-            lay_out(self._flat, [(start, *shape) for start, shape in placed if shape])
-        else:
-            for part, shape in zip(self._parts, self._matrices, strict=True):
-                lay_out(part, [(0, *shape)] if shape else [])
+        self.orthogonalised = set[int]()
+        """The first elements of the matrices that the optimizer steps as a whole."""
+        if (lay_out := getattr(self._optimizer, "lay_out", None)) is not None and any(matrices):
+            for start, part, shape in zip(layout.starts, self._split(), matrices, strict=True):
+                if shape and len(part):
+                    lay_out(part, shape, home.momentum_dtype(x.dtype))
+                    self.orthogonalised.add(start)
 
     def _assign_roles(self) -> None:
         assign = getattr(self._optimizer, "assign_roles", None)
@@ -117,25 +108,33 @@ class LocalOptimizer:
             return
         g = g.to(self._x.dtype)
         if self._parts is None and all(used):
-            self._flat.grad = g
+            self._step([self._flat], [g])
+        else:
+            pieces = zip(self._pieces(g), used, strict=True)
+            self._step(self._split(), [piece if is_used else None for piece, is_used in pieces])
+
+    def _step(self, parameters: Sequence[nn.Parameter], gradients: Sequence[Tensor | None]) -> None:
+        with self._home.updating(self._x, parameters, self.state_vectors):
+            for parameter, gradient in zip(parameters, gradients, strict=True):
+                parameter.grad = gradient
             self._optimizer.step()
-            self._flat.grad = None
-            self._store_state()
-            return
-        parts = self._split()
-        for part, piece, wanted in zip(parts, self._pieces(g), used, strict=True):
-            part.grad = piece if wanted else None
-        self._optimizer.step()
-        for part in parts:
-            part.grad = None
+            for parameter in parameters:
+                parameter.grad = None
         self._store_state()
+
+    def expecting_step(self) -> AbstractContextManager[object]:
+        """See `Home.expecting_update`."""
+        return self._home.expecting_update(self._x, self.state_vectors)
+
+    def state_vectors(self) -> list[Tensor]:
+        return [value for state in self._optimizer.state.values() for value in state.values() if is_vector(value)]
 
     def _store_state(self) -> None:
         """Move new state vectors to where they are stored."""
         for state in self._optimizer.state.values():
             for name, value in state.items():
-                if isinstance(value, Tensor) and value.ndim:
-                    state[name] = self._keep(value)
+                if is_vector(value):
+                    state[name] = self._home.keep_for_updates(value)
 
     def try_step(self, g: Tensor, used: Sequence[bool]) -> None:
         """Update the parameters as `step` would, but leave the optimizer state unchanged."""
@@ -180,7 +179,7 @@ class LocalOptimizer:
     def restore(self, states: Sequence[Mapping[str, Value]]) -> None:
         """Load the result of `export`, from any layout. Vectors are copied; an empty state resets the optimizer."""
         self._optimizer.state.clear()
-        if _alike(states):
+        if _alike(states) and not self.orthogonalised:
             self._parts = None
             self.group["params"] = [self._flat]
             if states and states[0]:
@@ -189,8 +188,17 @@ class LocalOptimizer:
             return
         for part, state in zip(self._split(), states, strict=True):
             if state:
-                self._optimizer.state[part] = {key: self._place(value) for key, value in state.items()}
+                self._optimizer.state[part] = self._own_state(part, state)
         self._store_state()
+
+    def _own_state(self, part: Tensor, state: Mapping[str, Value]) -> dict[str, Value]:
+        """A copy of the `state` of `part`. The optimizer that wrote it may have kept other types, or more vectors."""
+        state_dtypes = getattr(self._optimizer, "state_dtypes", None)
+        if state_dtypes is not None:
+            dtypes = state_dtypes(part)
+            vectors = {key: torch.as_tensor(state[key]).to(dtypes[key]) for key in dtypes if key in state}
+            state = {key: value for key, value in state.items() if not is_vector(value)} | vectors
+        return {key: self._place(value) for key, value in state.items()}
 
     def _vectors(self) -> dict[tuple[int, int, str], Tensor]:
         """(Start, stop, name) → every vector of the parameters and of their state."""
@@ -213,7 +221,7 @@ class LocalOptimizer:
             states = self._cut(self._optimizer.state.pop(self._flat, {}))
             self._parts = [nn.Parameter(piece) for piece in self._pieces(self._x)]
             self.group["params"] = list(self._parts)
-            self._lay_out()
+            self._assign_roles()
             for part, state in zip(self._parts, states, strict=True):
                 if state:
                     self._optimizer.state[part] = {
@@ -260,6 +268,11 @@ class LocalOptimizer:
             return value
         in_kernel = value.ndim or self.group.get("fused") or self.group.get("capturable")
         return value.to(self._x.device, copy=True) if in_kernel else value.clone()
+
+
+def is_vector(value: Value | None) -> bool:
+    """Whether `value` is a parameter's vector, as opposed to a step count."""
+    return isinstance(value, Tensor) and value.ndim > 0
 
 
 def _alike(states: Sequence[Mapping[str, Value]]) -> bool:

@@ -6,26 +6,50 @@ stores its own writes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import torch
 from torch import Tensor, nn
 
-from shoal.memory import Gradients, Place
-from shoal.utils.tensors import held, is_shard
+from shoal.memory import MOMENTUM_DTYPE, Gradients, LeanKeeper, Place
+from shoal.utils.tensors import held, is_shard, replaced_data
+
+State = Callable[[], Sequence[Tensor]]
+"""Returns the vectors of an optimizer's state."""
 
 
 class Home:
     """A bucket's storage. This default is the bucket's own memory, so nothing is copied. `pieces` are the parameters'
     views of `Block.x`."""
 
-    def zeros(self, numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-        """Allocate a vector for a bucket whose parameters are initially on `device`."""
+    def weights(self, numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+        """Allocate `Block.x`, as zeros, for a bucket whose parameters are initially on `device`."""
         return torch.zeros(numel, dtype=dtype, device=device)
 
+    def gradient(self, numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+        """The same for `Block.wire`."""
+        return self.weights(numel, dtype, device)
+
     def keep(self, vector: Tensor) -> Tensor:
-        """Move a state vector of an optimizer or algorithm to this storage; returns the tensor to use from now on."""
+        """Move a state vector of an algorithm to this storage; returns the tensor to use from now on."""
         return vector
+
+    def keep_for_updates(self, vector: Tensor) -> Tensor:
+        """The same for the optimizer."""
+        return self.keep(vector)
+
+    def momentum_dtype(self, dtype: torch.dtype) -> torch.dtype:
+        """The type in which a momentum is stored that is computed in `dtype`."""
+        return dtype
+
+    def updating(self, x: Tensor, views: Sequence[Tensor], state: State) -> AbstractContextManager[object]:
+        """The context of the optimizer's step, in which its `views` of `x` and its `state` are beside the gradient."""
+        return nullcontext()
+
+    def expecting_update(self, x: Tensor, state: State) -> AbstractContextManager[object]:
+        """A context that announces `updating`, and whose end that update's result may wait for."""
+        return nullcontext()
 
     def take_in(self, params: Sequence[nn.Parameter], pieces: Sequence[Tensor], *, lent: bool) -> None:
         """Move the parameters into the bucket.
@@ -67,7 +91,7 @@ class OffloadedHome(Home):
     def store(self, pieces: Sequence[Tensor]) -> None:
         self._note_writing(pieces[0])
 
-    def zeros(self, numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    def weights(self, numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
         return self._place.zeros(numel, dtype)
 
     def keep(self, vector: Tensor) -> Tensor:
@@ -78,6 +102,67 @@ class OffloadedHome(Home):
 
     def add(self, total: Tensor, found: Tensor, then: Callable[[], None]) -> None:
         self._gradients.add(total, found.to_dense() if found.is_sparse else found, then)
+
+
+class LeanHome(Home):
+    """Lean state: the gradient is on the device, and the algorithm's state is offloaded. The exact weights and the
+    optimizer's state are in either place, and are updated on the device."""
+
+    def __init__(self, keeper: LeanKeeper) -> None:
+        self._keeper = keeper
+        self._parameters: Sequence[tuple[nn.Parameter, Tensor]] = ()
+        self._has_refreshed = False
+        """The update has written the working copies already."""
+
+    def weights(self, numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+        place = self._keeper.place
+        return self.gradient(numel, dtype, device) if place is None else place.zeros(numel, dtype)
+
+    def gradient(self, numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+        return torch.zeros(numel, dtype=dtype, device=self._keeper.device)
+
+    def keep(self, vector: Tensor) -> Tensor:
+        return self._keeper.below.keep_for_transfers(vector)
+
+    def keep_for_updates(self, vector: Tensor) -> Tensor:
+        return vector if self._keeper.place is None else self.keep(vector)
+
+    def momentum_dtype(self, dtype: torch.dtype) -> torch.dtype:
+        return MOMENTUM_DTYPE
+
+    def take_in(self, params: Sequence[nn.Parameter], pieces: Sequence[Tensor], *, lent: bool) -> None:
+        super().take_in(params, pieces, lent=lent)
+        self._parameters = [*zip(params, pieces, strict=True)]
+
+    def store(self, pieces: Sequence[Tensor]) -> None:
+        for parameter, _ in () if self._has_refreshed else self._parameters:
+            self._keeper.note_writing(parameter)
+        self._has_refreshed = False
+
+    def grad(self, p: Tensor, total: Tensor) -> Tensor | None:
+        return None
+
+    @contextmanager
+    def updating(self, x: Tensor, views: Sequence[Tensor], state: State) -> Iterator[None]:
+        if self._keeper.place is None:
+            yield
+            return
+        vectors = state()
+        with self._keeper.shuttle.visiting([x, *vectors]) as (weights, *copies):
+            pairs = [*((view, _like(view, weights)) for view in views), *zip(vectors, copies, strict=True)]
+            with replaced_data(pairs):
+                yield
+            for parameter, piece in self._parameters:
+                self._keeper.refresh(parameter, _like(piece, weights))
+            self._has_refreshed = True
+
+    def expecting_update(self, x: Tensor, state: State) -> AbstractContextManager[object]:
+        return nullcontext() if self._keeper.place is None else self._keeper.shuttle.expecting([x, *state()])
+
+
+def _like(view: Tensor, copy: Tensor) -> Tensor:
+    """The part of a bucket's `copy` that `view` is of the bucket."""
+    return copy.as_strided(view.shape, view.stride(), view.storage_offset())
 
 
 class Shards(Home):

@@ -25,6 +25,8 @@ MOMENTS = tuple(f"{OPTIMIZER}{name}/" for name in ("exp_avg", "exp_avg_sq", "max
 """The optimizer state that tolerates rounding. Other vectors may be copies of parameters."""
 COMPACT = "compact."
 """Prefix of a float32 vector that is sent in bfloat16."""
+CHUNK = 1 << 22
+"""The elements that are averaged at once, in float64."""
 State = Mapping[str, Value]
 """``"FIELD/NAME"`` → value, as in `snapshot.capture`."""
 
@@ -118,6 +120,12 @@ def _mean(key: str, values: Sequence[Value], weights: Sequence[float]) -> Value:
         return parts[weights.index(max(weights))]
     if all(torch.equal(part.to(like), like) for part in parts[1:]):  # a sum would round a finished model in float64
         return like
+    chunks = zip(*(part.reshape(-1).split(CHUNK) for part in parts), strict=True)
+    return torch.cat([_weighted_sum(chunk, weights) for chunk in chunks]).view(like.shape)
+
+
+def _weighted_sum(parts: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
+    like = parts[0]
     wide = torch.complex128 if like.is_complex() else torch.float64
     total = torch.zeros_like(like, dtype=wide, device=device_for(wide, like.device))
     for weight, part in zip(weights, parts, strict=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from shoal.analysis.report.placement import plan_log_lines
 from shoal.analysis.report.planning import codec_lines
+from shoal.core.streaming import offloads_in_passes
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.preparation.precision import own_precision
 from shoal.runtime.preparation.prepare import Prepared
@@ -49,7 +50,7 @@ def _plan_lines(prepared: Prepared) -> list[str]:
     if prepared.open and prepared.plan.experts is None:
         if prepared.job.data.private:
             return ["plan: every member holds the whole model, and keeps its own data", protection(prepared.job)]
-        if not prepared.joined and any(segment.memory != "resident" for segment in prepared.plan.routes[0].segments):
+        if not prepared.joined and any(map(offloads_in_passes, prepared.plan.routes[0].segments)):
             return [f"plan: every member holds the whole model; {OFFLOADS}"]
         return ["plan: every member holds the whole model"]
     return plan_log_lines(prepared.plan)

@@ -23,9 +23,28 @@ def cross_entropy(hidden: Tensor, weight: Tensor, targets: Tensor, ignore: int) 
 
 def _parts(x: Tensor, weight: Tensor) -> int:
     """The number of equal parts of the rows. Adding to the head's gradient must not take longer than the products, so
-    a part's logits may be as large as the head."""
-    rows = max(tile_elements(x) // len(weight), weight.shape[1])
+    a part's logits may take as many bytes as that gradient."""
+    rows = max(tile_elements(x) // len(weight), weight.shape[1] * max(1, 4 // x.itemsize))
     return max(1, -(-len(x) // rows))
+
+
+def _logits_gradient(logits: Tensor, columns: Tensor, chosen: Tensor) -> Tensor:
+    """The gradient of the loss, in the dtype of `logits`, which it may overwrite. `chosen` receives the probabilities
+    of the `columns`. Those of all words exist for only one tile at a time."""
+    rows = max(1, tile_elements(logits) // logits.shape[1])
+    if logits.dtype == chosen.dtype or len(logits) <= rows:
+        return _wide_gradient(logits, columns, chosen).to(logits.dtype)
+    for tile, *others in zip(logits.split(rows), columns.split(rows), chosen.split(rows), strict=True):
+        tile.copy_(_wide_gradient(tile, *others))
+    return logits
+
+
+def _wide_gradient(logits: Tensor, columns: Tensor, chosen: Tensor) -> Tensor:
+    probabilities = logits.softmax(-1, dtype=chosen.dtype)
+    chosen.copy_(probabilities.gather(1, columns))
+    if logits.is_cpu and logits.dtype == torch.float32:
+        torch.threshold_(probabilities, 1e-20, 0.0)  # subnormal numbers are slow
+    return probabilities.scatter_(1, columns, chosen - 1)
 
 
 class _CrossEntropy(torch.autograd.Function):
@@ -43,11 +62,7 @@ class _CrossEntropy(torch.autograd.Function):
         dweight = torch.zeros_like(weight, dtype=wide)
         parts = (t.chunk(_parts(x, weight)) for t in (x, x * counted, columns, chosen, dx))
         for rows, counted_rows, column, chosen_part, dx_part in zip(*parts, strict=True):
-            dz = (rows @ head.T).softmax(-1, dtype=wide)
-            chosen_part.copy_(dz.gather(1, column))
-            if dz.is_cpu and x.dtype == torch.float32:
-                torch.threshold_(dz, 1e-20, 0.0)  # subnormal numbers are slow
-            dz = dz.scatter_(1, column, chosen_part - 1).to(x.dtype)
+            dz = _logits_gradient(rows @ head.T, column, chosen_part)
             dx_part.copy_(dz @ head)
             dweight.add_(dz.T @ counted_rows)
             del dz

@@ -11,6 +11,7 @@ from shoal.core.plan import Plan
 from shoal.core.state import Block
 from shoal.core.state import transfer as bucket_state
 from shoal.core.state.transfer import State
+from shoal.core.streaming import has_lean_state
 from shoal.core.world import Peer, World
 from shoal.data import Drawn
 from shoal.data.shards.corpus import BlockWindows
@@ -65,7 +66,8 @@ class Participant:
     def compute(self, speed: SpeedMeter) -> Compute:
         """The speed and the micro-batch size for this member's report."""
         pipeline = self.parts.trainer.pipeline
-        return replace(speed.report(), is_rough=pipeline.generates, micro=pipeline.micro)
+        is_lean = any(map(has_lean_state, self.parts.trainer.plan.segments_of(pipeline.world.me)))
+        return replace(speed.report(), is_rough=pipeline.generates, micro=pipeline.micro, is_lean=is_lean)
 
     @property
     def holds_whole_model(self) -> bool:

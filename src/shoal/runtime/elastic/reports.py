@@ -38,6 +38,7 @@ class Compute:
         byte_s: the computing time that it loses for each byte that it sends or receives.
         memory_byte_s: its time for a byte of its device's memory; 0.0 if unknown.
         exchange_s: its time for passing all weights to and from a script that computes its steps.
+        is_lean: it has lean state, and so no room for compressed or late gradients.
     """
 
     machine: str = ""
@@ -53,6 +54,7 @@ class Compute:
     byte_s: float = 0.0
     memory_byte_s: float = 0.0
     exchange_s: float = 0.0
+    is_lean: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -47,7 +47,8 @@ class MeanValues:
         replicas: the peers that hold the same buffers, including this one; None: all.
         idle: replicas that never compute and so have no running statistics.
         has_majority: running statistics that are far larger than those of most replicas are left out.
-        known: gives a copy of a bucket's values where every worker already has them. The distance is then zero.
+        known: gives a bucket's values where every worker already has them, so that parameters are not averaged. The
+            distance is then zero.
     """
 
     def __init__(
@@ -219,8 +220,8 @@ class MeanModel(MeanValues):
 
     Args:
         copies: passed to `make_evaluation_copy`.
-        in_place: share the trained parameters instead of copying them. They must equal the mean, and must not change
-            while the copy is in use.
+        in_place: share the memory of the `known` values, or else the trained parameters, which must equal the mean.
+            It must not change while the copy is in use.
     """
 
     def __init__(
@@ -241,7 +242,7 @@ class MeanModel(MeanValues):
                 parameters = [model.get_parameter(piece.name) for piece in block.spec.slices]
                 if renormed.isdisjoint(parameters):  # a lookup writes to such an embedding
                     self._shared.add(block)
-                    shared |= {id(p): p for p in parameters}
+                    shared |= {id(p): _alias(p) if settings.get("known") else p for p in parameters}
             copies = shared
         self.copy = make_evaluation_copy(model, copies)
         super().__init__(world, model, blocks, parameters=dict(self.copy.named_parameters()), **settings)
@@ -261,11 +262,22 @@ class MeanModel(MeanValues):
         if block not in self._shared:
             return await super()._mean_of(block, step)
         work = Work("mean", touched_bytes=block.nbytes, lane="serve")
+        if (known := self._known) is not None:
+            await self._world.run(lambda: self._share(block, known(block)), Work("mean", lane="serve"))
+            return 0.0, 0.0
         return 0.0, await self._world.run(lambda: sum(map(_square, block.x.detach().split(CHUNK))), work)
+
+    def _share(self, block: Block, values: Tensor) -> None:
+        for name, piece in block.pieces(values):
+            self.parameters[name].data = piece
 
     def _copy_buffers(self) -> None:
         follow(self._model, self.copy)
         self.buffers = dict(self.copy.named_buffers())
+
+
+def _alias(parameter: nn.Parameter) -> nn.Parameter:
+    return nn.Parameter(parameter.data)
 
 
 def sizes_of(model: nn.Module) -> dict[str, torch.Size]:

@@ -168,10 +168,10 @@ class Dropping:
         raise Dropped
 
     def _abort_passes(self, hooks: ExitStack) -> None:
-        """Make a pass that is running fail at its next module or gradient. Offloading does not recover from that, so a
-        worker that offloads and stays in the run completes the pass."""
+        """Make a pass that is running fail at its next module or gradient. Streaming does not recover from that, so a
+        worker that streams its weights and stays in the run completes the pass."""
         offload = self._parts.offload
-        if offload is not None and offload.offloads and not self._should_stop():
+        if offload is not None and offload.streams and not self._should_stop():
             return
         for module in self._model.modules():
             if not isinstance(module, ScriptModule):

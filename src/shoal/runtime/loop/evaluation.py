@@ -276,7 +276,7 @@ class Evaluator:
                 self.parts.loaded.model,
                 self.parts.blocks,
                 copies=None if offload is None else offload.copies(self.parts.loaded.model),
-                in_place=traits.replicas_equal and not traits.asynchronous,
+                in_place=bool(traits.agreed) or (traits.replicas_equal and not traits.asynchronous),
                 begun=self._initial_sizes,
                 average_parameters=averages and not traits.replicas_equal and not traits.agreed,
                 average_buffers=averages,
@@ -290,9 +290,9 @@ class Evaluator:
         return self.mean
 
     def _known_model(self) -> Callable[[Block], Tensor] | None:
-        """Gives a copy of a bucket's values in the run's model, if every worker has them."""
+        """Gives a bucket's values in the run's model, if every worker has them."""
         if key := self.parts.mixing.traits.agreed:  # streamed deltas
-            return lambda block: block.mixing_state.get(key, block.x).detach().to(block.x.dtype, copy=True)
+            return lambda block: block.mixing_state.get(key, block.x).detach().to(block.x.dtype)
         return self._global_model
 
 

@@ -17,6 +17,7 @@ from shoal.core.rows import LONGEST_ROW
 from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.planners import planning
+from shoal.planners.lean_state import prefers_lean_state
 from shoal.planners.memory_limits import Shortage
 from shoal.planners.overhead import TORCH_BYTES, is_miniature
 from shoal.planners.planning import DoesNotFit, Fitted
@@ -98,7 +99,8 @@ def fitted(job: Job, plan: Plan, cluster: Cluster, *, longest_row: int = LONGEST
     cluster = within_limit(cluster, max(1.0, usable))
     smallest = min(cluster.devices, key=lambda device: device.memory_bytes)
     ample = plan.costs.memory_bytes and smallest.memory_bytes >= AMPLE[0] * plan.costs.memory_bytes + AMPLE[1]
-    if ample and plan.routes[-1].segments[0].memory == "resident" and not plan.planned_rows:
+    is_plain = plan.routes[-1].segments[0].memory == "resident" and not plan.planned_rows
+    if ample and is_plain and not prefers_lean_state(job, cluster):
         return plan
     fit = partial(_fit, row_limit=_row_limit(plan, longest_row))
     if len(cluster.devices) > 1 and smallest.kind != "cpu":

@@ -8,9 +8,12 @@ from contextlib import suppress
 from shoal.cluster import Cluster
 from shoal.cluster.local import gathered
 from shoal.core.plan import Plan
+from shoal.core.state.layout import block_bytes
+from shoal.core.streaming import LEAN, has_lean_state
 from shoal.errors import Notice, UserError
 from shoal.job import AUTO, Job
 from shoal.planners import planning
+from shoal.planners.lean_state import prefers_lean_state
 from shoal.planners.memory_limits import Shortage
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.preparation.defaults import POOLING
@@ -31,11 +34,15 @@ SMALL_GPU_BYTES = 6.5e9
 def needs_text(job: Job, plan: Plan) -> str:
     """One line; empty if the run needs little, or if its members need not hold the whole model."""
     offloaded_bytes = sum(page.nbytes for page in plan.routes[0].segments[0].pages)
+    if has_lean_state(plan.routes[0].segments[0]):
+        offloaded_bytes = sum(map(block_bytes, plan.blocks))
     if is_pooled(job) or plan.experts is not None or plan.costs.memory_bytes + offloaded_bytes < MODEST_BYTES:
         return ""
     job = reopened(job)
     if job.run.precision == AUTO:
         job = job.with_values({"run.precision": "bfloat16"})
+    if prefers_lean_state(job, _machine(SMALL_GPU_BYTES, 1.0)) and (text := _lean_text(job)):
+        return text
     resident = job.with_values({"memory": type(job.memory)(name="resident")})  # without the options of another strategy
     whole = _shortage(resident, gpu_bytes=1.0, main_bytes=1e15)
     if whole is None:
@@ -48,6 +55,16 @@ def needs_text(job: Job, plan: Plan) -> str:
         text += f", or one of 8 GB and {size(MARGIN * streaming.held)} of free main memory"
     remedy = smaller_run(job)
     return f"{text}; to admit smaller machines, {remedy}" if remedy else text
+
+
+def _lean_text(job: Job) -> str:
+    frugal = job.with_values({"memory": type(job.memory).model_validate({"name": LEAN, "offload_weights": True})})
+    on_card = _shortage(frugal, gpu_bytes=1.0, main_bytes=1e15)
+    beside = _shortage(frugal, gpu_bytes=1e15, main_bytes=1.0)
+    if on_card is None or beside is None:
+        return ""
+    main_memory = f"{size(MARGIN * beside.held)} of free main memory"
+    return f"a friend needs a GPU with {size(MARGIN * on_card.held)} free, and {main_memory}"
 
 
 def smaller_run(job: Job) -> str:

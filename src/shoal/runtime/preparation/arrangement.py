@@ -14,10 +14,11 @@ from functools import cache, cached_property
 from shoal.cluster import Cluster, Device
 from shoal.core import loading
 from shoal.core.checks import without_unreachable_losses
-from shoal.core.pass_times import micro_batch_seconds, micro_batch_sizes
+from shoal.core.graph.fake_tensors import has_fake_parameters
+from shoal.core.pass_times import micro_batch_seconds, micro_batch_sizes, update_s
 from shoal.core.plan import Plan, Segment
 from shoal.core.rows import passes_per_step
-from shoal.core.streaming import offloading_devices
+from shoal.core.streaming import offloads_in_passes
 from shoal.data.packing import DYNAMIC, fill_of
 from shoal.errors import Notice
 from shoal.job import AUTO, Job
@@ -54,13 +55,12 @@ class Replica:
 
     @cached_property
     def update_s(self) -> float:
-        """The optimizer's matrix products. Its memory traffic counts only if it is offloaded, and thus slow."""
-        plan = self._plan
-        seconds = sum(block.update_flops for block in plan.blocks) / self.device.flops
-        if self.device.name in offloading_devices(plan):
-            elements = sum(piece.numel for block in plan.blocks for piece in block.slices)
-            seconds += elements * plan.costs.update_bytes_per_element / self.device.update_bandwidth_bytes_per_s
-        return seconds
+        return update_s(self.device, self._plan, self.segment)
+
+    @property
+    def segment(self) -> Segment:
+        (segment,) = self._plan.route_of(self.device.name).segments
+        return segment
 
     def passes(self, samples: float) -> float:
         """The mean number of passes for these samples."""
@@ -86,9 +86,8 @@ class Replica:
 
     def _replay(self, *sizes: float) -> float:
         """A step with micro-batches of these sizes, and its update."""
-        plan = self._plan
-        (segment,) = plan.route_of(self.device.name).segments
-        return sum(micro_batch_seconds(self.device, plan, segment, sizes, self._micro, fill=self._fill)) + self.update_s
+        passes_s = micro_batch_seconds(self.device, self._plan, self.segment, sizes, self._micro, fill=self._fill)
+        return sum(passes_s) + self.update_s
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +105,7 @@ class Arrangement:
 
     @property
     def offloads(self) -> bool:
-        return any(segment.memory != "resident" for segment in self.segments)
+        return any(map(offloads_in_passes, self.segments))
 
     @property
     def is_constrained(self) -> bool:
@@ -135,6 +134,8 @@ class Arranger:
         self._elsewhere = elsewhere
         self._fill = fill_of(loaded.corpus)
         self.model = loaded.model
+        self._new_model = loaded if job.model.pretrained is None and has_fake_parameters(loaded.model) else None
+        """It is built and measured once for all machines."""
         self.tokens_per_step = round(job.batch.size * self._fill * loaded.corpus.tokens_per_sample)
 
     def whole(self, job: Job, machine: Cluster, precision: str = "") -> Arrangement | None:
@@ -144,7 +145,9 @@ class Arranger:
             if hosted.run.precision == AUTO:
                 hosted = hosted.with_values({"run.precision": precision or own_precision(hosted, machine)})
             machine = self._as_installed(job, machine)
-            fitted = planning.fit(hosted, less_launcher(machine))
+            fitted = planning.fit(
+                hosted, less_launcher(machine), loaded=self._new_model if job.model == self.job.model else None
+            )
             plan = fitted.plan
             replicas = tuple(Replica(fitted.job, plan, machine.device(peer), self._fill) for peer in plan.peers)
             step_s = max(each.seconds(plan.route_of(each.device.name).share) for each in replicas)

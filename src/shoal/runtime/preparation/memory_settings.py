@@ -9,6 +9,7 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from shoal.core.plan import Plan
+from shoal.core.streaming import offloads_in_passes
 from shoal.job import Job
 from shoal.planners.planning import DoesNotFit, Fitted, WrongGradients
 
@@ -34,7 +35,7 @@ def fit_resumed(job: Job, stored: Job | None, fit: Callable[[Job], Fitted]) -> F
         return fit(job)
     with suppress(DoesNotFit, WrongGradients):
         fitted = fit(job)
-        if all(segment.memory == "resident" for route in fitted.plan.routes for segment in route.segments):
+        if not any(offloads_in_passes(segment) for route in fitted.plan.routes for segment in route.segments):
             return fitted
     return fit(reopened(job, inherited))
 

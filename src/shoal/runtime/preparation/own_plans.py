@@ -11,6 +11,7 @@ from functools import cache
 from shoal.cluster import Cluster, Device
 from shoal.core import loading
 from shoal.core.plan import MemorySettings, Plan, Segment
+from shoal.core.streaming import offloads_in_passes
 from shoal.data.packing import fill_of
 from shoal.errors import Notice
 from shoal.job import Job
@@ -80,7 +81,7 @@ def savings_text(settings: MemorySettings, asked: Segment, device: Device, who: 
         chosen.append(f"micro-batches of {settings.micro}")
     if settings.recompute and not asked.recompute:
         chosen.append("activation checkpointing")
-    if settings.memory != "resident" and asked.memory == "resident":
+    if offloads_in_passes(settings) and not offloads_in_passes(asked):
         chosen.append("offloading")
     return (
         f"to fit into {size(device.memory_bytes)}, {who or device.name} uses {' and '.join(chosen)}" if chosen else ""

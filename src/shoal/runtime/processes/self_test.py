@@ -6,7 +6,7 @@ every peer. The inputs are tiny, so the test takes about as long as loading the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -17,6 +17,7 @@ from torch import Tensor
 from shoal.core.checks.machines import DeviceTrial
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.runtime.processes import lean_trial
 from shoal.utils import kernels
 from shoal.utils.devices import CHOICE, describe
 from shoal.utils.gpu import AUTOCAST, autocast, is_gpu, is_out_of_memory, widen
@@ -25,6 +26,11 @@ TOLERANCES = {"float64": 1e-9, "float32": 5e-3, "float16": 1e-2, "bfloat16": 5e-
 """Precision → the largest relative error. That of float32 allows for TF32, which has the mantissa of float16."""
 TOKENS = 32
 WIDTH = 64
+MUON_TOLERANCE = 0.1
+"""Its iteration magnifies the rounding of 16-bit types."""
+
+Check = Callable[[torch.device, str], str]
+"""Returns what is wrong on a device at a precision; empty if nothing is."""
 
 
 def _tokens(like: Tensor) -> Tensor:
@@ -59,8 +65,9 @@ def secure(device: torch.device, precision: str, job: Job) -> str:
     if not is_gpu(device):
         return ""
     trial = DeviceTrial(job)
+    more = {"lean state with Muon": _compare_lean_steps} if job.optimizer.name == "muon" else {}
     try:
-        self_test(device, precision, trial)
+        self_test(device, precision, trial, more)
     except UserError as error:
         for (plain, wide), name in FALLBACKS.items():
             if wide and precision not in AUTOCAST:
@@ -68,23 +75,29 @@ def secure(device: torch.device, precision: str, job: Job) -> str:
             kernels.use_plain(plain)
             widen(device, wide)
             with suppress(UserError):
-                self_test(device, "float32" if wide else precision, trial)
+                self_test(device, "float32" if wide else precision, trial, more)
                 return f"{error.problem}; it passes with {name}, so it trains with that"
         raise
     return ""
 
 
-def self_test(device: torch.device, precision: str, trial: DeviceTrial | None = None) -> None:
+def self_test(
+    device: torch.device, precision: str, trial: DeviceTrial | None = None, more: Mapping[str, Check] | None = None
+) -> None:
     """Check a GPU in float32 and at this value of ``run.precision``. Leaves the default generators alone.
+
+    Args:
+        more: further checks, by name.
 
     Raises:
         UserError: an operator or the `trial` fails or differs from the CPU's; names the first.
     """
     if not is_gpu(device):
         return
-    checks: dict[str, Callable[[torch.device, str], str]] = {}
+    checks: dict[str, Check] = {}
     checks |= {name: partial(_compare, *operator) for name, operator in OPERATORS.items()}
     checks["AdamW"] = _compare_update
+    checks |= more or {}
     if trial is not None:
         checks["a miniature of the model"] = trial.problem
     for each in dict.fromkeys(["float32", precision]):
@@ -112,6 +125,19 @@ def _compare_update(device: torch.device, precision: str) -> str:
             return _raised(error)
         updates.append(weight.cpu())
     return "" if torch.allclose(*updates, rtol=TOLERANCES["float32"]) else "has another result"
+
+
+def _compare_lean_steps(device: torch.device, precision: str) -> str:
+    """What is wrong with Muon's steps, its offloaded vectors or the working copies."""
+    if precision == "float64":
+        return ""
+    expected = lean_trial.changes(torch.device("cpu"), "float32")
+    try:
+        actual = lean_trial.changes(device, precision)
+    except RuntimeError as error:
+        return _raised(error)
+    error = float(torch.linalg.vector_norm(actual - expected) / torch.linalg.vector_norm(expected))
+    return "" if error <= MUON_TOLERANCE else f"has a relative error of {error:.2g}"
 
 
 def _raised(error: RuntimeError) -> str:

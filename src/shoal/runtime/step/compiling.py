@@ -17,11 +17,12 @@ from shoal.core.plan import Plan
 from shoal.core.world import World
 from shoal.job import AUTO, Job
 from shoal.runtime.step.compute import fetch
+from shoal.runtime.step.offloading import OffloadManager
 from shoal.utils.gpu import autocast, precision_on, prefers_float16
 
 
 def compiled_blocks(
-    world: World, job: Job, plan: Plan, loaded: LoadedJob, note: Callable[[str], None]
+    world: World, job: Job, plan: Plan, loaded: LoadedJob, offload: OffloadManager, note: Callable[[str], None]
 ) -> compiling.CompiledBlocks | None:
     """The compiled blocks of `loaded`, whose weights are on the device; None if they stay eager."""
     device = world.device
@@ -37,14 +38,15 @@ def compiled_blocks(
     samples = min(plan.micro or job.batch.micro, job.batch.size)
     is_float16 = job.run.precision == AUTO and prefers_float16(device)
     note("compiling the model's blocks, which may take a minute")
-    return compiling.compile_blocks(
-        blocks,
-        partial(_forward_pass, world, job, loaded, samples, segments[0].span),
-        partial(autocast, device, "float16" if is_float16 else precision_on(device, job.run.precision)),
-        backend=job.plan.fuse_backend,
-        keeps_activations=any(not segment.recompute or segment.kept_bytes for segment in segments),
-        note=note,
-    )
+    with offload.present(loaded.model, "compile"):
+        return compiling.compile_blocks(
+            blocks,
+            partial(_forward_pass, world, job, loaded, samples, segments[0].span),
+            partial(autocast, device, "float16" if is_float16 else precision_on(device, job.run.precision)),
+            backend=job.plan.fuse_backend,
+            keeps_activations=any(not segment.recompute or segment.kept_bytes for segment in segments),
+            note=note,
+        )
 
 
 def _forward_pass(world: World, job: Job, loaded: LoadedJob, samples: int, span: Span | None) -> None:

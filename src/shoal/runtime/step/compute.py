@@ -16,7 +16,7 @@ from torch import Tensor
 from shoal.core.loading import DTYPES, LoadedJob
 from shoal.data.packing import dynamically_packed
 from shoal.job import Job
-from shoal.utils.gpu import autocast, precision_on
+from shoal.utils.gpu import autocast, precision_on, to_device
 from shoal.utils.kernels import rounded_rows
 
 _WHILE_FETCHING = "while reading a batch of the data"
@@ -68,7 +68,12 @@ def fetch(
     except Exception as error:
         error.add_note(_WHILE_FETCHING)
         raise
-    return tuple(t.to(device=device, dtype=dtype if t.is_floating_point() else t.dtype) for t in batch)
+    return tuple(_on(device, t, dtype if t.is_floating_point() else t.dtype) for t in batch)
+
+
+def _on(device: torch.device, tensor: Tensor, dtype: torch.dtype) -> Tensor:
+    """An ordinary copy from the host would wait for the pass before."""
+    return to_device(tensor.to(dtype), device) if tensor.is_cpu else tensor.to(device=device, dtype=dtype)
 
 
 def is_data_failure(error: Exception) -> bool:

@@ -10,11 +10,12 @@ from torch import Tensor, nn
 
 from shoal import memory
 from shoal.core.plan import BlockSpec, Segment
-from shoal.core.state.storage import Home, OffloadedHome
+from shoal.core.state.storage import Home, LeanHome, OffloadedHome
 from shoal.core.streaming import refusal
 from shoal.core.world import Work, World
 from shoal.job import Job
-from shoal.memory import Keeper
+from shoal.memory import Keeper, LeanKeeper
+from shoal.utils.gpu import precision_on, working_dtype
 from shoal.utils.tensors import is_base_weight
 from shoal.utils.torch_private import own_buffers
 
@@ -28,6 +29,7 @@ class OffloadManager:
             return world.beside(fn, Work(label, touched_bytes=nbytes, lane=lane))
 
         self._device = world.device
+        self._working_dtype = working_dtype(world.device, precision_on(world.device, job.run.precision))
         keepers = dict[str, Keeper]()
         for segment in segments:
             if (problem := refusal(job, segment.memory, world.device.type)) is not None:
@@ -38,11 +40,17 @@ class OffloadManager:
         self._of_block = {name: self._of[segment.name] for segment in reversed(segments) for name in segment.blocks}
         self._keepers = tuple(keepers.values())
         self._offloaded = [(keeper, keeper.place) for keeper in self._keepers if keeper.place is not None]
-        self._names: dict[Keeper, set[str]] = {keeper: set() for keeper, _ in self._offloaded}
+        self._names: dict[Keeper, set[str]] = {keeper: set() for keeper in self._keepers}
 
     @property
     def offloads(self) -> bool:
+        """Whether the model's parameters are in offload storage between passes."""
         return bool(self._offloaded)
+
+    @property
+    def streams(self) -> bool:
+        """Whether passes fetch parameters from there, and send gradients there."""
+        return any(keeper.gradients is not None for keeper in self._keepers)
 
     @property
     def on_disk(self) -> bool:
@@ -62,19 +70,26 @@ class OffloadManager:
     def home(self, spec: BlockSpec) -> Home | None:
         """The storage of an offloaded bucket; None if it stays with its parameters."""
         keeper = self._keeper(spec)
+        if isinstance(keeper, LeanKeeper):
+            return LeanHome(keeper)
         if keeper.place is None or keeper.gradients is None:
             return None
         return OffloadedHome(keeper.place, keeper.gradients, keeper.note_writing)
 
     def arrange(self, model: nn.Module, specs: Sequence[BlockSpec]) -> None:
         """Move everything that is not offloaded to the device. Call it before the buckets are built."""
-        if not self._offloaded:
-            model.to(self._device)
-            return
         for spec in specs:
-            if (keeper := self._keeper(spec)) in self._names:
-                self._names[keeper].update(piece.name for piece in spec.slices)
-        offloaded = set[str]().union(*self._names.values())
+            self._names[self._keeper(spec)].update(piece.name for piece in spec.slices)
+        if self._offloaded:
+            self._move_others(model)
+        else:
+            model.to(self._device)
+        for keeper, names in self._names.items():
+            keeper.take(model, names, self._working_dtype)
+
+    def _move_others(self, model: nn.Module) -> None:
+        """Offload the large frozen parameters too, and move all that is not offloaded to the device."""
+        offloaded = set[str]().union(*(self._names[keeper] for keeper, _ in self._offloaded))
         (first, place) = self._offloaded[0]
         for name, p in model.named_parameters():
             if not p.requires_grad and memory.is_large(p):
@@ -82,8 +97,6 @@ class OffloadManager:
                 self._names[first].add(name)
             elif name not in offloaded:
                 p.data = p.data.to(self._device)
-        for keeper, names in self._names.items():
-            keeper.take(model, names)
         for module in model.modules():
             for name, b in own_buffers(module).items():
                 own_buffers(module)[name] = None if b is None else b.to(self._device)
@@ -92,7 +105,7 @@ class OffloadManager:
     def present(self, model: nn.Module, kind: Hashable) -> Iterator[None]:
         """A context for computing with `model`, the trained one or a copy. See `Keeper.present`."""
         with ExitStack() as stack:
-            for keeper, _ in self._offloaded:
+            for keeper in self._keepers:
                 stack.enter_context(keeper.present(model, kind))
             yield
 
@@ -101,9 +114,9 @@ class OffloadManager:
         return self._of[segment.name].saving(lasting)
 
     def copies(self, model: nn.Module) -> dict[int, nn.Parameter]:
-        """Copies of the offloaded parameters of `model`, by the `id` of the parameter."""
+        """Copies of the streamed parameters of `model`, by the `id` of the parameter."""
         copies = {}
-        for keeper, place in self._offloaded:
+        for keeper, place in self._offloaded if self.streams else ():
             for name, p in model.named_parameters():
                 if name in self._names[keeper] and not is_base_weight(p):  # those are shared
                     copies[id(p)] = nn.Parameter(place.copy(p.detach()), p.requires_grad)

@@ -247,7 +247,7 @@ class Executor:
             update_bytes_per_element=cost,
             home=offload.home,
         )
-        if (compiled := compiled_blocks(self.world, job, self.plan, loaded, self.note)) is not None:
+        if (compiled := compiled_blocks(self.world, job, self.plan, loaded, offload, self.note)) is not None:
             loaded = replace(loaded, compiled=compiled.applied)
         return ModelPart(offload, loaded, described, captured, blocks)
 

@@ -174,8 +174,9 @@ class Step:
             from_hooks: every parameter gets exactly one gradient in it, so buckets can be sealed from gradient hooks.
         """
         if not ends:
+            trails = stage.fused and not work.moves and self.pipeline.job.batch.drop_after is None
             with self.pipeline.timed():
-                return await self.world.run(compute, work, timing=timing)
+                return await self.world.run(compute, replace(work, trails=trails), timing=timing)
         await self._receive_weight(stage)
         result = timing
         tied = self._tied_block

@@ -99,6 +99,8 @@ class Lanes:
         self.running: dict[str, str] = {}
         """Lane → the label of its computation in progress."""
         self._stopped = False
+        self._trailing: Event | None = None
+        """The end of the last computation that `Work.trails`."""
         self._loop = asyncio.get_running_loop()
 
     async def run[T](self, fn: Callable[[], T], work: Work) -> T:
@@ -248,6 +250,8 @@ class Lanes:
         start = monotonic()
         if self._gpu is not None and queued is not None:
             self._gpu.follow(queued)
+        if self._gpu is not None and (trailing := self._trailing) is not None and work.lane == "update":
+            self._gpu.follow(trailing)  # a failure may have ended the step
         self.running[work.lane] = work.label
         try:
             with (
@@ -256,13 +260,23 @@ class Lanes:
                 nullcontext() if self._gpu is None else self._gpu.computing(),
             ):
                 result = fn()
-            self.until_done()
+            self._finish(work)
             trim_cache(self._device)
         finally:
             self.running.pop(work.lane, None)
         if self._pacer is not None:
             return result, start, self._pacer.hold(work.lane, self._pacer.seconds(work), start)
         return result, start, monotonic()
+
+    def _finish(self, work: Work) -> None:
+        """A computation that trails waits only for the one before it, so that the GPU's queue never runs empty."""
+        if not work.trails or self._gpu is None or self._pacer is not None:
+            self.until_done()
+            return
+        earlier = self._trailing
+        self._trailing = self._gpu.event()
+        if earlier is not None:
+            earlier.synchronize()
 
     def _compute_marking[T](
         self, fn: Callable[[Callable[[Hashable], None]], T], work: Work, queued: Event | None, marks: Reached

@@ -10,7 +10,7 @@ repairs about half of what is left.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -200,17 +200,13 @@ class _Parting:
     def __init__(self, participant: Participant, rounds: int, keep: Callable[[Packed], Packed]) -> None:
         self._agreed = [keep(pack({VALUES: block.mixing_state[AGREED]})) for block in participant.blocks]
         mixing = rounds_of(participant.mixing)
-        replaced = [] if mixing is None else mixing.replaced()[:rounds]
-        self._replaced: list[Mapping[Block, tuple[slice, Packed]]] = [
-            {block: (cut, keep(pack({VALUES: before}))) for block, (cut, before) in round_.items()}
-            for round_ in replaced
-        ]
+        replaced = () if mixing is None else mixing.replaced(rounds)
+        self._replaced = [(age, block, cut, keep(pack({VALUES: before}))) for age, block, cut, before in replaced]
 
     def weights(self, rounds: int, k: int, block: Block) -> Tensor:
         values = _values(self._agreed[k])
-        for round_ in self._replaced[:rounds]:
-            if block in round_:
-                cut, before = round_[block]
+        for age, changed, cut, before in self._replaced:
+            if age < rounds and changed is block:
                 values[cut] = _values(before)
         return values
 

@@ -17,7 +17,7 @@ from shoal.data import Drawn, Leases
 from shoal.errors import BadMessage, Late, NotAdmitted, PeerError, UserError
 from shoal.job import Job
 from shoal.mixing import Setting, traits_of, unfit
-from shoal.mixing.job_prices import trains_all_weights
+from shoal.mixing.job_prices import round_byte_s, trains_all_weights
 from shoal.runtime.elastic.best_model import BestModel, step_to_share
 from shoal.runtime.elastic.decision import Decision, Role
 from shoal.runtime.elastic.layout import ElasticLayout, Idle, MemberContext
@@ -151,7 +151,9 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
         compute = participant.compute(self._monitor.speed)
         compute = replace(compute, machine=self._monitor.links.machine, byte_s=self._run_options.byte_s)
         if (cluster := self._run_options.cluster) is not None and self._world.me in cluster.peers:
-            compute = replace(compute, memory_byte_s=1 / cluster.device(self._world.me).memory_bandwidth_bytes_per_s)
+            plan = self._member.plan
+            byte_s = round_byte_s(cluster.device(self._world.me), plan, plan.routes[0].segments[0])
+            compute = replace(compute, memory_byte_s=byte_s)
         progress = replace(
             common.progress,
             admitted=not self._is_joiner,

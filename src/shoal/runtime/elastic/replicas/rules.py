@@ -180,6 +180,7 @@ class ReplicaRules(LayoutRules[MemberState, Assignment]):
             byte_s={peer: each.byte_s for peer, each in computes.items()},
             memory_byte_s={peer: each.memory_byte_s for peer, each in computes.items()},
             exchange_s={peer: each.exchange_s for peer, each in computes.items()},
+            lean=frozenset(peer for peer, each in computes.items() if each.is_lean),
             without_data=self.without_data(reports) if self._tunes else frozenset(),
             lapses={peer: report.progress.lapses for peer, report in reports.items()},
             stall_s=self.job.run.peer_deadline,

@@ -21,7 +21,7 @@ from shoal.core.world import Peer
 from shoal.job import Job
 from shoal.mixing.group_links import Group
 from shoal.mixing.group_rule import SMALLEST_GROUP, effective_members
-from shoal.mixing.prices import ADAPTIVE, Method, allowed_methods
+from shoal.mixing.prices import ADAPTIVE, Deltas, Method, allowed_methods
 from shoal.mixing.subsets import Candidate, Shares, Trial, size_margin
 from shoal.runtime.elastic.lapses import Intervals, lapses_per_s
 from shoal.runtime.elastic.replicas.bases import SNAPSHOT_CODEC
@@ -58,6 +58,7 @@ class Tuner(StepTimes):
         arriving: the members that have been catching up in order to take part in it.
         without_data: the members that get no samples, because they have no block of the corpus yet.
         exchange_s: as in `Compute`. Deltas take one piece of it in a step, and a member that is alone none.
+        lean: the members that can sum only exact gradients.
         lapses, stall_s: how often the members lose each other, and how long it takes them to notice.
         delays: what members add to a step beyond all that they report.
     """
@@ -72,6 +73,7 @@ class Tuner(StepTimes):
     arriving: frozenset[Peer] = frozenset()
     without_data: frozenset[Peer] = frozenset()
     exchange_s: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
+    lean: frozenset[Peer] = frozenset()
     lapses: Intervals = field(default_factory=dict[Peer, dict[Peer, float]])
     stall_s: float = 0.0
     delays: Mapping[Peer, Delay] = field(default_factory=dict[Peer, Delay])
@@ -215,7 +217,8 @@ class Tuner(StepTimes):
         can_stream = len(self.by_machine(shares)) > 1 and (all(shares.values()) or not self.everyone)
         can_stream = can_stream and not self._loses_progress(shares)
         steps = self.run_steps if self.follows_rule else None
-        return allowed_methods(self.fixed, group, can_stream=can_stream, steps=steps)
+        methods = allowed_methods(self.fixed, group, can_stream=can_stream, steps=steps)
+        return methods if self.lean.isdisjoint(shares) else filter(_suits_lean_state, methods)
 
     def _loses_progress(self, shares: Shares) -> bool:
         """Whether deltas would go on from weights that lack too much, with no worker that could send the rest."""
@@ -233,7 +236,8 @@ class Tuner(StepTimes):
         since every spare adds to the workers' uploads."""
         allowed_s = SPARE * choice.cost_s
         for peer in self.speeds:
-            if peer not in choice.shares and (not choice.period or peer == self.holders.host):
+            is_able = peer not in self.lean or _suits_lean_state(choice.method)
+            if peer not in choice.shares and is_able and (not choice.period or peer == self.holders.host):
                 candidate = self.priced(self._with_idle(choice.shares, [peer]), choice.method)
                 if candidate.cost_s <= allowed_s + (0.0 if choice.period else FREE_S / max(1.0, self.steps)):
                     choice = candidate
@@ -322,6 +326,10 @@ class Tuner(StepTimes):
             setup_s=setup_s,
             delays=self.delays,
         )
+
+
+def _suits_lean_state(method: Method) -> bool:
+    return method.is_exact or isinstance(method, Deltas)
 
 
 def _multiples(unit: int, least: int, most: int, growth: float) -> Iterator[int]:

@@ -1,0 +1,94 @@
+"""Members with lean state train together with others."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+
+from runtime.elastic.test_group_optimizers import MUON
+from runtime.worker import hosted
+from runtime.worker.hosted import Members
+from runtime.worker.test_adaptive import FAST, homes, plan_of
+from shoal.core.plan import Segment
+from shoal.mixing import _deltas, _flat
+from shoal.mixing._deltas import StreamedDeltas
+from shoal.mixing.agreed import AGREED
+from shoal.runtime.elastic.replicas.tuning import Tuner
+from shoal.simulation.virtual.faults import Crash
+
+pytestmark = pytest.mark.system
+
+PLACEMENTS = {"p0000": "lean", "p0001": "resident", "p0002": {"name": "lean", "offload_weights": True}, "p0003": "lean"}
+
+
+@pytest.fixture(autouse=True)
+def placements(monkeypatch):
+    def placed(world, job, plan, **options):
+        return work(
+            world,
+            job,
+            plan.with_memory_settings(0, Segment(name="", device="", memory=PLACEMENTS[world.me])),
+            **options,
+        )
+
+    work = hosted.work
+    monkeypatch.setattr(hosted, "work", placed)
+    monkeypatch.setattr("shoal.mixing.prices.steps_per_exact_step", lambda *_, **__: 1.0)  # so that all take part
+
+
+def test_the_agreed_weights_stay_identical_through_undone_rounds_and_a_failure(make_job, monkeypatch, tmp_path):
+    def note(mixing):
+        weights = torch.cat([block.mixing_state[AGREED] for block in mixing.blocks]).view(torch.int32)
+        by_version.setdefault((mixing.world.members.epoch, mixing.blocks[0].shared_version), {})[mixing.world.me] = (
+            weights
+        )
+        return weights
+
+    def applying(mixing, round_, arrived):
+        before = note(mixing)
+        apply(mixing, round_, arrived)
+        replaced = torch.cat([values for *_, values in mixing.replaced(1)] or [torch.empty(0)])
+        if len(replaced):
+            assert torch.equal(replaced.view(torch.int32), before[round_.piece.start :][: round_.piece.numel])
+        mixing._undo(mixing._applied.pop())
+        assert torch.equal(note(mixing), before)
+        mixing._in_flight.appendleft(round_)
+        apply(mixing, round_, arrived)
+        note(mixing)
+
+    by_version = {}
+    apply = StreamedDeltas._apply
+    monkeypatch.setattr(StreamedDeltas, "_apply", applying)
+    monkeypatch.setattr(_deltas, "LARGE_MODEL", 0)
+    monkeypatch.setattr(_flat, "SLAB", 1024)
+    cluster = homes(4, FAST)
+    job = make_job(*MUON, "batch={size=8, micro=8}", "run.steps=16", "run.eval_every=4", "run.keep_best=true")
+    members = Members(job, plan_of(job), cluster, tmp_path)
+    session = members.run(cluster.peers, Crash("p0003", step=8))
+    assert not session.errors
+    assert len({epoch for epoch, _ in by_version}) > 1
+    assert sum(len(noted) >= 3 for noted in by_version.values()) > 10
+    for noted in by_version.values():
+        first, *others = noted.values()
+        assert all(torch.equal(first, other) for other in others)
+    models = [members.exported(peer) for peer in cluster.peers[:3]]
+    assert all(torch.equal(model[name], tensor) for model in models for name, tensor in models[0].items())
+
+
+def test_a_group_with_a_lean_member_sums_only_exact_gradients(make_job, monkeypatch, tmp_path):
+    def listing(tuner, shares, group):
+        offered = [*methods(tuner, shares, group)]
+        if len(shares) > 1:
+            own.update(method.description for method in offered)
+            resident.update(method.description for method in methods(replace(tuner, lean=frozenset()), shares, group))
+        return offered
+
+    own = set()
+    resident = set()
+    methods = Tuner._methods
+    monkeypatch.setattr(Tuner, "_methods", listing)
+    cluster = homes(2, FAST)
+    job = make_job(*MUON, "mixing={name='adaptive'}", "run.steps=2")
+    Members(job, plan_of(job), cluster, tmp_path).run(cluster.peers)
+    assert {each for each in own if "local steps" not in each} == {"exact gradients"} != own
+    assert "gradients in int8, applied one step late" in resident
