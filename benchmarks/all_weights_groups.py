@@ -12,7 +12,8 @@ default rate of `shoal finetune`. Its group needs 12 GB of memory.
 The miniature stands in for 560 M parameters with steps of 2^20 tokens: a device takes the time that `shoal worth`
 predicts for such a step on its card, and uplinks of 20 Mbit/s are scaled by the ratio of the two models. All of that
 runs `FASTER` than life, because heartbeats do not shrink with the model. Muon's matrix products take no time: they are
-0.4 % of the large model's step, but 7 % of the miniature's, and every member repeats them.
+0.4 % of the large model's step, but 7 % of the miniature's, and every member repeats them. They are in bfloat16,
+as on those cards, even if this CPU is slow at that. With `--lean` the members have lean state, as those cards do.
 
 The *cost* of a group is the factor by which one machine would need fewer steps for the same loss. Its worth is its
 speed-up over the first card, divided by that.
@@ -34,7 +35,7 @@ import numpy as np
 from group_worth import cards_of, simulated
 from worth import MODEL, as_flags, shoal
 
-from shoal.analysis.predict.pretraining import pretraining_worth
+from shoal.analysis.predict.pretraining import Predicted, pretraining_worth
 from shoal.cluster.cards import named_card
 from shoal.core import resolution
 from shoal.runtime.preparation.pretraining.dial import Dial
@@ -46,7 +47,9 @@ PARAMETERS = {"gpt": 102_060, "pretrain": 100_000, "distilgpt2": 81_912_576}
 REFERENCE_GFLOPS = 1.0
 """The speed of the machine that trains alone. A card's speed follows from that machine's time."""
 HALVINGS = 2
-FREE_MUON = "import shoal.optim.muon as muon; del muon.matrix_flops"
+AS_ON_CARDS = (
+    "import torch, shoal.optim.muon as muon; del muon.matrix_flops; muon.fastest_dtype = lambda _: torch.bfloat16"
+)
 PACKAGES = ("asyncio", "email", "idlelib", "logging", "multiprocessing", "unittest", "xml")
 SETTINGS = ("run.precision=float32", "run.threads=1", "run.sample=0", "run.eval_every=1000000")
 FINE_TUNING = ("model.adapt.name=none", "optimizer.lr=0.003", "batch.size=16", "run.steps=96", "run.eval_batches=32")
@@ -82,9 +85,8 @@ eval_batches = 32
 def step_s(card: str) -> float:
     """The time that `shoal worth` predicts for a step of the large model on one such card."""
     with resolution.resolving():
-        worth = pretraining_worth(
-            Dial(parameters=int(LARGE_MODEL)), (), [named_card(card, key="groups")], 125 * UPLINK_KBPS
-        )
+        alone = Predicted([named_card(card, key="groups")], 125 * UPLINK_KBPS)
+        worth = pretraining_worth(Dial(parameters=int(LARGE_MODEL)), (), alone)
     assert worth.alone_s is not None
     return worth.alone_s
 
@@ -116,11 +118,11 @@ def write_job(folder: Path, kind: str, steps: int | None) -> None:
     (folder / "source.toml").rename(job)
 
 
-def race(folder: Path, parameters: int, groups: Sequence[str], seed: int) -> list[str]:
+def race(folder: Path, parameters: int, groups: Sequence[str], seed: int, *, is_lean: bool) -> list[str]:
     """Print the worths of `groups`. Returns the names of all runs."""
     settings = as_flags([*SETTINGS, f"run.seed={seed}"])
     one = cluster_text([REFERENCE_GFLOPS], parameters)
-    simulate = partial(simulated, prelude=FREE_MUON)
+    simulate = partial(simulated, prelude=AS_ON_CARDS)
     *_, alone = simulate(folder, "alone", one, *settings)
     steps = alone["step"]
     shorter = {f"alone-{steps >> halvings}": steps >> halvings for halvings in range(1, HALVINGS + 1)}
@@ -130,11 +132,12 @@ def race(folder: Path, parameters: int, groups: Sequence[str], seed: int) -> lis
         losses.append(summary["held_out_loss"])
     print(f"one machine, with {steps} steps and ever half of them:", ", ".join(f"{loss:.3f}" for loss in losses))
     print(f"{'group':24}{'speed-up':>9}{'loss':>8}{'cost':>7}{'worth':>7}{'summary':>9}")
-    names = ["alone", *shorter, *groups]
+    names = ["alone", *shorter, *(group + "-lean" * is_lean for group in groups)]
     for group in groups:
         times = [steps * step_s(card) / FASTER for card in cards_of(group)]
         cluster = cluster_text([REFERENCE_GFLOPS * alone["seconds"] / seconds for seconds in times], parameters)
-        *_, summary = simulate(folder, group, cluster, "--open", *settings)
+        memory = as_flags(['memory.name="lean"']) if is_lean else []
+        *_, summary = simulate(folder, group + "-lean" * is_lean, cluster, "--open", *settings, *memory)
         speed_up = times[0] / summary["seconds"]
         cost = 2 ** float(np.interp(summary["held_out_loss"], losses, range(len(losses)), right=np.inf))
         figures = f"{speed_up:9.2f}{summary['held_out_loss']:8.3f}{cost:7.2f}{speed_up / cost:7.2f}"
@@ -162,6 +165,7 @@ def main() -> None:
     parser.add_argument("job", choices=PARAMETERS)
     parser.add_argument("groups", nargs="*", help="cards with counts, joined by +")
     parser.add_argument("--steps", type=int, help="for pretrain: the length of the run, at the same batch")
+    parser.add_argument("--lean", action="store_true", help="for Muon: the groups store their momenta in bfloat16")
     parser.add_argument("--seed", type=int, default=0, help="of all runs; each seed needs its own folder")
     parser.add_argument("--fine-tune", type=Path, metavar="RECORDS", help="for pretrain: GSM8K's test set")
     parser.add_argument("--keep", type=Path, help="a folder for the runs of one job; those in it are not repeated")
@@ -170,7 +174,7 @@ def main() -> None:
         folder = (options.keep or Path(scratch)).resolve()
         folder.mkdir(parents=True, exist_ok=True)
         write_job(folder, options.job, options.steps)
-        names = race(folder, PARAMETERS[options.job], options.groups, options.seed)
+        names = race(folder, PARAMETERS[options.job], options.groups, options.seed, is_lean=options.lean)
         for name in names if options.fine_tune else ():
             print(f"after fine-tuning, {name}: {fine_tuned(folder, name, options.fine_tune):.3f}", flush=True)
 

@@ -63,6 +63,10 @@ def worth(
     size: ModelSize = None,
     tokens: Tokens = None,
     uplink: Uplink = UPLINK,
+    main_memory: Annotated[
+        str | None,
+        typer.Option("--main-memory", metavar="SIZE", help="The free main memory of each member (default: 28 GB)."),
+    ] = None,
     overrides: Overrides = None,
     as_json: AsJson = False,
 ) -> None:
@@ -71,7 +75,7 @@ def worth(
 
     Only the model's configuration and tokenizer are downloaded. The speeds of the cards come from published figures.
     """
-    from shoal.cluster.cards import named_cards, uplink_of
+    from shoal.cluster.cards import main_memory_of, named_cards, uplink_of
     from shoal.runtime.processes.preloading import import_libraries, pretrained_modules
 
     _check_kind_of_run(model, size, tokens=tokens, records=records)
@@ -83,9 +87,10 @@ def worth(
     if len(cards) == 1:
         cards *= 2
     uplink_bytes_per_s = uplink_of(uplink)
+    main_bytes = main_memory_of(main_memory)
     with starting(silent=as_json):
         import_libraries(pretrained_modules())
-        from shoal.analysis.predict.pretraining import pretraining_worth
+        from shoal.analysis.predict.pretraining import Predicted, pretraining_worth
         from shoal.analysis.predict.worth import predict_worth
         from shoal.analysis.report.worth import worth_lines
         from shoal.core import resolution
@@ -95,19 +100,23 @@ def worth(
     with waiting("predicting", silent=as_json), resolution.resolving():
         if model is None:
             dial = dial_of(size=size, time=None, tokens=tokens)
-            prediction = pretraining_worth(dial, overrides or (), cards, uplink_bytes_per_s)
+            prediction = pretraining_worth(
+                dial, overrides or (), Predicted(cards, uplink_bytes_per_s, main_bytes=main_bytes)
+            )
         else:
             records = records or ASSUMED_RECORDS
             with _given_or_assumed(data, records) as files:
                 job, may_quantise = _finetuning_job(model, files, overrides or (), records)
-                prediction = predict_worth(job, cards, uplink_bytes_per_s, may_quantise=may_quantise, looks_ahead=True)
+                prediction = predict_worth(
+                    job, cards, uplink_bytes_per_s, may_quantise=may_quantise, looks_ahead=True, main_bytes=main_bytes
+                )
     assumed_data = model is not None and not data
     if as_json:
-        inputs = {"uplink_bytes_per_s": uplink_bytes_per_s, "assumed_data": assumed_data}
+        inputs = {"uplink_bytes_per_s": uplink_bytes_per_s, "main_bytes": main_bytes, "assumed_data": assumed_data}
         worths = {"worth": prediction.worth, "worth_range": prediction.worth_range}
         echo(to_json({"kind": "prediction", **worths, **asdict(prediction), **inputs}))
     else:
-        echo("\n".join(worth_lines(prediction, uplink=uplink, has_data=not assumed_data)))
+        echo("\n".join(worth_lines(prediction, uplink=uplink, main_bytes=main_bytes, has_data=not assumed_data)))
 
 
 def _check_kind_of_run(model: str | None, size: str | None, *, tokens: str | None, records: int | None) -> None:

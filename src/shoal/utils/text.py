@@ -15,6 +15,9 @@ Tabs and line ends cannot."""
 MOST_NAMES = 4
 """In one list within a line."""
 
+DAY_S = 86_400.0
+YEAR_S = 365.25 * DAY_S
+
 
 def count(number: float) -> str:
     """``12_345`` → ``"12.3k"``; below a thousand the number itself."""
@@ -54,8 +57,18 @@ def clock(seconds: float) -> str:
     return f"{seconds:.3g} s" if seconds < 59.95 else stopwatch(seconds)
 
 
+def clock_or_days(seconds: float) -> str:
+    """As `clock`, but from two days on: ``"3.4 days"``, ``"16 days"``, ``"4.5 years"``."""
+    if seconds < 2 * DAY_S:
+        return clock(seconds)
+    number, unit = (seconds / DAY_S, "days") if seconds < 2 * YEAR_S else (seconds / YEAR_S, "years")
+    return f"{number:.2g} {unit}" if number < 10 else f"{number:,.0f} {unit}"
+
+
 def roughly(seconds: float) -> str:
-    """An expected time: ``"40 s"``, ``"3.5 min"``, ``"82 h"``."""
+    """An expected time: ``"40 s"``, ``"3.5 min"``, ``"40 h"``, ``"3.4 days"``."""
+    if seconds >= 2 * DAY_S:
+        return clock_or_days(seconds)
     for unit, length_s in (("h", 3600), ("min", 60), ("s", 1)):
         if seconds >= 1.5 * length_s:
             number = seconds / length_s

@@ -8,6 +8,7 @@ measures a job in a process of its own, so that the launcher never opens a GPU.
 from __future__ import annotations
 
 import json
+import math
 import subprocess
 import sys
 import warnings
@@ -18,8 +19,8 @@ from statistics import fmean
 
 import torch
 
-from shoal.analysis.predict.worth import Worth, predict_worth
-from shoal.cluster.cards import Card, find_card
+from shoal.analysis.predict.worth import Homes, Worth, asks_for_pool, group_worth
+from shoal.cluster.cards import FREE_SHARE, MAIN_BYTES, Card, find_card
 from shoal.cluster.local import LOOPBACK
 from shoal.core import loading
 from shoal.core.state import make_blocks
@@ -31,15 +32,15 @@ from shoal.job import Job
 from shoal.job.job import dump, from_source
 from shoal.runtime.preparation.choices.draft import Draft
 from shoal.runtime.preparation.pretraining import scaling
-from shoal.runtime.preparation.pretraining.dial import Dial, StepTime
-from shoal.runtime.preparation.pretraining.scaling import Recipe
+from shoal.runtime.preparation.pretraining.dial import LONGEST_S, Dial, Prediction, StepTime, refusal, run_seconds
+from shoal.runtime.preparation.pretraining.scaling import Recipe, Shape
 from shoal.runtime.preparation.pretraining.settings import recipe_for, stand_in
 from shoal.runtime.preparation.slots import Slot, cluster_for, on_this_machine, threads_each
 from shoal.runtime.step.setup import make_optimizer
 from shoal.runtime.worlds.process import run_process
 from shoal.utils import gpu
 from shoal.utils.files import Source
-from shoal.utils.text import count
+from shoal.utils.text import count, size
 
 LARGEST_ON_CPU = 12e6
 LARGEST_ON_GPU = 124e6
@@ -54,31 +55,47 @@ BUCKET_BYTES = 25 * 2**20
 CLUB_SHARE = 0.9
 """The share of their time that members who come and go spend in steps. The rest goes to joining, catching up, meetings
 and checkpoints (``benchmarks/week.py``). A timed run can add any number of steps, but drop only a quarter."""
+LEAST_CARD_BYTES = 10.0
+LEAST_MAIN_BYTES = 16.0
+"""Every plan of a member with the default optimizer and algorithm needs one of these, for each parameter."""
+CARD_NEEDS = 6.4, 3.4e9
+MAIN_NEEDS = 16.5, 3.3e9
+"""The bytes per parameter, and the further bytes, with which a large model fits as lean state."""
+POOL_BYTES = 8
+"""For each element of an activation, and its gradient."""
+POOL_SLOWDOWN = 10.0
 
 
-def pretraining_worth(dial: Dial, overrides: Sequence[str], cards: Sequence[Card], uplink_bytes_per_s: float) -> Worth:
-    """The worth of the friends with the later `cards` in a run of ``shoal pretrain`` whose size `dial` gives.
+def pretraining_worth(dial: Dial, overrides: Sequence[str], club: Predicted) -> Worth:
+    """The worth of the friends in `club`, in a run of ``shoal pretrain`` whose size `dial` gives.
 
     Raises:
-        UserError: an override cannot be used.
+        UserError: an override cannot be used, the cards cannot hold the model, or they would need more than a year.
     """
     assert dial.parameters is not None
     given = Draft(Source.parse('name = "pretrain"', file="", overrides=overrides))
     recipe = recipe_for(given, scaling.shape_for(dial.parameters), dial.tokens)
-    worth = predict_worth(stand_in(given, recipe), cards, uplink_bytes_per_s, may_quantise=False, looks_ahead=True)
+    worth = club.worth(given, recipe, looks_ahead=True)
+    step_s = math.inf if worth is None or worth.together_s is None else worth.together_s
+    if worth is None or run_seconds(recipe.steps, step_s) > LONGEST_S:
+        raise refusal(given, recipe, club, step_s, dial.tokens)
     shape = recipe.shape
     weights = f"all {count(shape.parameters)} are trained, in {shape.layers} layers of width {shape.width:,}"
-    return replace(worth, weights=weights, corpus_bytes=recipe.tokens * dtype_for(shape.vocab).itemsize)
+    return replace(worth, weights=weights)
 
 
 def step_time_here(threads: int | None, workers: int | None) -> StepTime:
     """For this machine, with so many `threads` for each of its `workers`."""
     slot = Slot.here()
     gpus = slot.gpus[:workers]
-    cards = [card for each in gpus if (card := find_card(each.model)) is not None]
+    known = ((find_card(each.model), each.memory_bytes / FREE_SHARE / 2**30) for each in gpus)
+    cards = [replace(card, memory_gib=memory_gib) for card, memory_gib in known if card is not None]
     if gpus and len(cards) == len(gpus):
         cards.sort(key=lambda card: card.flops, reverse=True)  # the first one counts as the host
-        return Predicted(cards, LOOPBACK.bandwidth_bytes_per_s or 0.0, is_club=False)
+        main_bytes = slot.memory_bytes / len(cards) or MAIN_BYTES
+        return Predicted(
+            cards, LOOPBACK.bandwidth_bytes_per_s or 0.0, is_club=False, main_bytes=main_bytes, sends_shards=False
+        )
     if gpus:
         speeds = [device.flops for device in cluster_for(on_this_machine(len(gpus))).devices]
         return Measured(gpus[0].kind, threads or 1, sum(speeds) / speeds[0])
@@ -87,19 +104,56 @@ def step_time_here(threads: int | None, workers: int | None) -> StepTime:
 
 
 @dataclass(frozen=True, slots=True)
-class Predicted:
-    """The `StepTime` of a group of `cards`, at the loss of one machine. In a club, each is another member's."""
+class Predicted(Prediction):
+    """The `StepTime` of a group of `cards`, at the loss of one machine. In a club, each is another member's.
+
+    Args:
+        main_bytes: the free main memory beside each card.
+        sends_shards: the members get their tokens from the host, and not from the Hub.
+    """
 
     cards: Sequence[Card]
     uplink_bytes_per_s: float
     is_club: bool = True
+    main_bytes: float = MAIN_BYTES
+    sends_shards: bool = True
 
     def __call__(self, given: Draft, recipe: Recipe) -> float:
+        worth = self.worth(given, recipe)
+        if worth is None or worth.together_s is None:
+            return math.inf
+        return worth.together_s / CLUB_SHARE if self.is_club and len(self.cards) > 1 else worth.together_s
+
+    def worth(self, given: Draft, recipe: Recipe, *, looks_ahead: bool = False) -> Worth | None:
+        """None if the host cannot hold the model, and a pool would do little but wait for its links."""
         job = stand_in(given, recipe)
-        step_s = predict_worth(job, self.cards, self.uplink_bytes_per_s, may_quantise=False).together_s
-        if step_s is None:  # planning refuses it, with the remedies
-            return recipe.flops_per_step / sum(card.flops for card in self.cards)
-        return step_s / CLUB_SHARE if self.is_club and len(self.cards) > 1 else step_s
+        may_pool = asks_for_pool(job) or self._suits_pool(recipe)
+        card_bytes = FREE_SHARE * self.cards[0].memory_gib * 2**30
+        most_parameters = max(card_bytes / LEAST_CARD_BYTES, self.main_bytes / LEAST_MAIN_BYTES)
+        if not (may_pool or given.has("mixing.name", "optimizer.name")) and recipe.shape.parameters > most_parameters:
+            return None
+        corpus_bytes = recipe.tokens * dtype_for(recipe.shape.vocab).itemsize if self.sends_shards else None
+        group = Homes(job, self.uplink_bytes_per_s, main_bytes=self.main_bytes, corpus_bytes=corpus_bytes)
+        if not may_pool and group.alone(self.cards[0], job.model.adapt.frozen) is None:
+            return None
+        return group_worth(group, self.cards, may_quantise=False, looks_ahead=looks_ahead)
+
+    def least_s(self, recipe: Recipe) -> float:
+        return recipe.flops_per_step / sum(card.product_flops for card in self.cards)
+
+    def lack(self, shape: Shape) -> tuple[str, str]:
+        problem = (
+            f"the host's {self.cards[0].name} with {size(self.main_bytes)} of free main memory cannot hold this model"
+        )
+        card_bytes, main_bytes = (size(slope * shape.parameters + base) for slope, base in (CARD_NEEDS, MAIN_NEEDS))
+        return problem, f"each member needs about {card_bytes} on its card and {main_bytes} of free main memory"
+
+    def _suits_pool(self, recipe: Recipe) -> bool:
+        """Whether a link carries the activations at a cut within `POOL_SLOWDOWN` times the cards' computing."""
+        sending_s = POOL_BYTES * recipe.shape.width / self.uplink_bytes_per_s
+        computing_s = recipe.shape.flops_per_token(recipe.window) / sum(card.flops for card in self.cards)
+        is_possible = run_seconds(recipe.steps, self.least_s(recipe)) <= LONGEST_S
+        return len(self.cards) > 1 and is_possible and sending_s <= POOL_SLOWDOWN * computing_s
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,21 +7,18 @@ from itertools import groupby
 
 from shoal.analysis.predict.worth import Member, Worth
 from shoal.analysis.report.speed_up import range_text, unmeasured_text
-from shoal.cluster.cards import LAUNCH_S, MAIN_BYTES, MOST_CARDS
+from shoal.cluster.cards import LAUNCH_S, MOST_CARDS
 from shoal.cluster.cluster import OTHER_BELOW
 from shoal.mixing.loss_costs import price_range, worth_range
 from shoal.runtime.elastic.decision import Role
 from shoal.runtime.preparation.holding import QUANTISED
-from shoal.utils.text import clock, plural, size
+from shoal.utils.text import clock, clock_or_days, plural, size
 
 CAVEAT = "predicted from published card speeds, not measured; without downloads, joins and evaluations"
-ASSUMED = (
-    f"assumed: bitsandbytes, {MAIN_BYTES / 1e9:g} GB of free main memory, a bus of {OTHER_BELOW[1] / 1e9:g} GB/s,"
-    f" and {clock(LAUNCH_S)} to launch a kernel"
-)
+ASSUMED = f"a bus of {OTHER_BELOW[1] / 1e9:g} GB/s, and {clock(LAUNCH_S)} to launch a kernel"
 
 
-def worth_lines(prediction: Worth, *, uplink: str, has_data: bool) -> list[str]:
+def worth_lines(prediction: Worth, *, uplink: str, main_bytes: float, has_data: bool) -> list[str]:
     """A label and a text per line."""
     steps = f"{plural(prediction.steps, 'step')} of {plural(prediction.tokens_per_step, 'token')}"
     rows = [("job", steps if has_data else f"{steps}, assumed for lack of DATA"), ("weights", prediction.weights)]
@@ -31,13 +28,17 @@ def worth_lines(prediction: Worth, *, uplink: str, has_data: bool) -> list[str]:
     if prediction.unmeasured:
         rows.append(("", unmeasured_text(prediction.unmeasured)))
     rows += _traffic_rows(prediction)
+    if prediction.disk_bytes:
+        rows.append(
+            ("disk", f"each member needs up to {size(prediction.disk_bytes)} for checkpoints and earlier weights")
+        )
     if prediction.with_more_ranges is not None and len(prediction.members) < MOST_CARDS:
         rows.append(("with more", _more_text(prediction.members[-1].card, prediction.with_more_ranges)))
         if prediction.unmeasured_with_more:
             rows.append(("", unmeasured_text(prediction.unmeasured_with_more)))
     if prediction.in_nf4 is not None:
         rows.append(("in nf4", _nf4_text(prediction, prediction.in_nf4)))
-    rows += [("", CAVEAT), ("", ASSUMED)]
+    rows += [("", CAVEAT), ("", f"assumed: bitsandbytes, {main_bytes / 1e9:.3g} GB of free main memory, {ASSUMED}")]
     return [f"{label:<12}{text}" for label, text in rows]
 
 
@@ -59,7 +60,7 @@ def _traffic_rows(prediction: Worth) -> Iterator[tuple[str, str]]:
     if prediction.corpus_bytes is not None:
         each = prediction.corpus_bytes / workers
         shards = f"a friend gets about {size(each)} of tokens, and the host uploads {size(each * (workers - 1))} in all"
-        yield "", f"unless the corpus is on the Hub, {shards}"
+        yield "", f"unless the corpus is on the Hub, {shards}; the times include that"
 
 
 def _more_text(card: str, worths: Mapping[int, tuple[float, float]]) -> str:
@@ -96,7 +97,7 @@ def _worth_text(prediction: Worth) -> str:
     together = _together_text(prediction, prediction.together_s)
     if prediction.alone_s is None:
         return f"the host needs these friends to train at all, and the steps take {together}"
-    alone = clock(prediction.steps * prediction.alone_s)
+    alone = clock_or_days(prediction.steps * prediction.alone_s)
     bounds = worth_range(prediction.alone_s / prediction.together_s, prediction.steps_per_exact_step)
     return f"{range_text(bounds)} times as fast as the host alone, at equal loss: {together} instead of {alone}"
 
@@ -104,4 +105,4 @@ def _worth_text(prediction: Worth) -> str:
 def _together_text(prediction: Worth, together_s: float) -> str:
     """The likely times in which the members reach the loss of the job's exact steps."""
     price = prediction.steps_per_exact_step
-    return range_text((prediction.steps * together_s * each / price for each in price_range(price)), clock)
+    return range_text((prediction.steps * together_s * each / price for each in price_range(price)), clock_or_days)

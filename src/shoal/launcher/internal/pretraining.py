@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -9,7 +10,8 @@ from functools import partial
 from typing import Any
 
 from shoal.analysis.predict.pretraining import Predicted, step_time_here
-from shoal.cluster.cards import named_cards, uplink_of
+from shoal.cluster.cards import MAIN_BYTES, named_cards, uplink_of
+from shoal.data.hub_datasets import names as dataset_names
 from shoal.errors import Notice, UserError
 from shoal.job.given import TIME, Given, as_overrides
 from shoal.launcher.events import Emit, Note, phase
@@ -20,7 +22,7 @@ from shoal.runtime.members.orders import present_revision
 from shoal.runtime.preparation.choices.draft import Draft
 from shoal.runtime.preparation.pretraining import continuation
 from shoal.runtime.preparation.pretraining.choice import choose, typed_draft
-from shoal.runtime.preparation.pretraining.dial import Dial, StepTime, dial_of, filling, run_seconds
+from shoal.runtime.preparation.pretraining.dial import Dial, StepTime, dial_of, filling, refusal, run_seconds
 from shoal.runtime.preparation.slots import Slot
 from shoal.runtime.preparation.stored_runs import Request
 from shoal.utils.text import count, plural, roughly
@@ -45,7 +47,8 @@ class _Machines:
         if isinstance(placement, Elastic) and placement.upload_limit and placement.upload_bytes_per_s:
             uplink = min(uplink, placement.upload_limit, key=uplink_of)
         if cards:
-            step_time = Predicted(cards, uplink_of(uplink))
+            main_bytes = max(MAIN_BYTES, Slot.here().memory_bytes)
+            step_time = Predicted(cards, uplink_of(uplink), main_bytes=main_bytes, sends_shards=_is_local(spec.source))
         else:
             step_time = step_time_here(spec.resources.threads, spec.resources.workers)
         return cls(cards=[card.name for card in cards], uplink=uplink, step_time=step_time)
@@ -55,6 +58,11 @@ class _Machines:
         basis = "predicted from published speeds" if isinstance(self.step_time, Predicted) else "from a trial step"
         text = f"expected time: {roughly(seconds)} on {machines}, {basis}"
         return Note(text, {"kind": "expected", "seconds": seconds, "cards": self.cards})
+
+
+def _is_local(source: object) -> bool:
+    """Whether some of the corpus is not on the Hub."""
+    return not isinstance(source, PretrainSource) or any(dataset_names.parse(each) is None for each in source.data)
 
 
 def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
@@ -162,6 +170,8 @@ def _continued(
         machines = _Machines.of(spec, options)
         with phase(emit, "timing a step"):
             step_s = machines.step_time(Draft(request.given.source), recipe)
+        if math.isinf(step_s):
+            raise refusal(Draft(request.given.source), recipe, machines.step_time, step_s, None)
         if time_s is not None and not lengths:
             request = continuation.with_length(request, filling(time_s, recipe, step_s).steps, "--time", source.time)
         steps_left = max(0, request.job.run.steps - request.steps_done)

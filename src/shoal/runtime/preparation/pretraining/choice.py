@@ -21,7 +21,7 @@ from shoal.runtime.preparation.initial_weights import own_tokenizer, refuse_othe
 from shoal.runtime.preparation.job_writing import Setting
 from shoal.runtime.preparation.pretraining import dial as dials
 from shoal.runtime.preparation.pretraining import scaling
-from shoal.runtime.preparation.pretraining.dial import Dial, StepTime
+from shoal.runtime.preparation.pretraining.dial import Dial, Prediction, StepTime
 from shoal.runtime.preparation.pretraining.scaling import MOST_PASSES, Recipe, Shape
 from shoal.runtime.preparation.pretraining.settings import (
     recipe_for,
@@ -77,7 +77,7 @@ def choose(
     if hosted:
         name_implied_mixing(draft)
     choose_corpus(draft)
-    recipe, seconds = _new_recipe(draft, dial, step_time, runs)
+    recipe, seconds = _new_recipe(draft, dial, step_time, runs, hosted=hosted)
     recipe = _with_least_batch(draft, recipe, workers)
     set_model(draft, recipe.shape)
     set_training(draft, recipe)
@@ -97,7 +97,7 @@ def typed_draft(data: Sequence[str], overrides: Sequence[str]) -> Draft:
     return draft
 
 
-def _new_recipe(draft: Draft, dial: Dial, step_time: StepTime, runs: Path) -> tuple[Recipe, float]:
+def _new_recipe(draft: Draft, dial: Dial, step_time: StepTime, runs: Path, *, hosted: bool) -> tuple[Recipe, float]:
     """The recipe and its time. The tokenizer is set in `draft`."""
     corpus = _survey(draft.job())
     if draft.has("model.weights"):
@@ -120,11 +120,24 @@ def _new_recipe(draft: Draft, dial: Dial, step_time: StepTime, runs: Path) -> tu
         most_tokens = MOST_PASSES * recipe.window * _windows(draft, recipe.window)
         recipe = recipe_for(draft, shape, min(recipe.tokens, most_tokens))
     with progress.activity("timing a step"):
-        step_s = step_time(draft, recipe)
-    if dial.parameters is None and not has_length:
-        filled = dials.filling(dial.time_s or dials.DEFAULT_TIME_S, recipe, step_s)
-        recipe = recipe if is_limited_by_corpus and recipe.steps < filled.steps else filled
+        step_s = _acceptable_step_s(draft, recipe, dial, step_time, hosted=hosted)
+        time_s = dial.time_s or dials.DEFAULT_TIME_S
+        has_time_left = recipe.steps < dials.steps_within(time_s, step_s)
+        if dial.parameters is None and not has_length and not (is_limited_by_corpus and has_time_left):
+            recipe, step_s = dials.filled(time_s, draft, recipe, step_time, step_s)
     return recipe, dials.run_seconds(recipe.steps, step_s)
+
+
+def _acceptable_step_s(draft: Draft, recipe: Recipe, dial: Dial, step_time: StepTime, *, hosted: bool) -> float:
+    """The time of a step, unless the run is refused. A host's friends may be much faster than its own machine."""
+    step_s = step_time(draft, recipe)
+    is_club = isinstance(step_time, Prediction) and step_time.is_club
+    if math.isinf(step_s) and isinstance(step_time, Prediction) and not (hosted or is_club):
+        step_s = step_time.least_s(recipe)  # it needs less memory alone, so planning decides
+    is_too_long = dial.parameters and dials.run_seconds(recipe.steps, step_s) > dials.LONGEST_S
+    if math.isinf(step_s) or (is_too_long and (is_club or not hosted)):
+        raise dials.refusal(draft, recipe, step_time, step_s, dial.tokens)
+    return step_s
 
 
 def _with_least_batch(draft: Draft, recipe: Recipe, batch: int) -> Recipe:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
+from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from shoal.errors import UserError
 from shoal.runtime.preparation.choices.draft import Draft
 from shoal.runtime.preparation.pretraining import scaling
-from shoal.runtime.preparation.pretraining.scaling import Recipe
+from shoal.runtime.preparation.pretraining.scaling import Recipe, Shape
 from shoal.runtime.preparation.pretraining.settings import recipe_for
-from shoal.utils.text import count
+from shoal.utils.text import count, roughly
 from shoal.utils.units import duration, parse_option, whole_count
 
 StepTime = Callable[[Draft, Recipe], float]
@@ -28,6 +30,30 @@ FIRST_GUESS = 1e6
 ROUNDS = 3
 SETTLED = 1.3
 """A model's speed is taken to hold for others within this factor of its size."""
+RUNGS_PER_DOUBLING = 6
+"""Of the sizes whose times are predicted. The steps of a run fill the time that is left to the next rung."""
+FILLED = 1.03
+"""A run's predicted time may differ from the wanted one by this factor."""
+
+
+class Prediction(ABC):
+    """A `StepTime` that plans the model for its devices. It changes abruptly where a model needs other memory settings,
+    so it says nothing about other sizes."""
+
+    is_club: bool
+    """Whether it is for all members of the run, and not only for this machine."""
+
+    @abstractmethod
+    def __call__(self, given: Draft, recipe: Recipe) -> float:
+        """Infinite if the devices cannot hold the model."""
+
+    @abstractmethod
+    def least_s(self, recipe: Recipe) -> float:
+        """A lower bound that takes no time to compute."""
+
+    @abstractmethod
+    def lack(self, shape: Shape) -> tuple[str, str]:
+        """Why the devices cannot hold a model, and what would help."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,7 +96,7 @@ def parameters_for(
 ) -> float:
     """The size of the model whose run takes `time_s`.
 
-    A larger model uses a device better, so the speed is measured again until the size stays.
+    A larger model uses a device better, so a speed that is measured is measured again until the size stays.
 
     Args:
         vocab: of the tokenizer, if that is given.
@@ -81,6 +107,8 @@ def parameters_for(
     def recipe(parameters: float) -> Recipe:
         return recipe_for(given, scaling.shape_for(parameters, vocab), tokens)
 
+    if isinstance(step_time, Prediction):
+        return _highest_rung(lambda size: _takes_at_most(time_s, given, recipe(size), step_time), most)
     parameters = min(FIRST_GUESS, most)
     for _ in range(ROUNDS):
         timed = recipe(parameters)
@@ -90,6 +118,67 @@ def parameters_for(
         if 1 / SETTLED < parameters / before < SETTLED:
             break
     return parameters
+
+
+def _takes_at_most(time_s: float, given: Draft, recipe: Recipe, prediction: Prediction) -> bool:
+    is_possible = recipe.steps <= steps_within(time_s, prediction.least_s(recipe))
+    return is_possible and recipe.steps <= steps_within(time_s, prediction(given, recipe))
+
+
+def _highest_rung(fits: Callable[[float], bool], most: float) -> float:
+    """The size at which a bisection ends that only returns what `fits`, unless nothing does. Its order is fixed, so a
+    laxer condition never gives less, even if some sizes fit where smaller ones do not."""
+    rungs = math.ceil(RUNGS_PER_DOUBLING * math.log2(min(most, scaling.LARGEST) / scaling.SMALLEST))
+
+    def size(rung: int) -> float:
+        return min(most, scaling.LARGEST, scaling.SMALLEST * 2 ** (rung / RUNGS_PER_DOUBLING))
+
+    return size(bisect_left(range(1, rungs + 1), True, key=lambda rung: not fits(size(rung))))
+
+
+def filled(time_s: float, given: Draft, recipe: Recipe, step_time: StepTime, step_s: float) -> tuple[Recipe, float]:
+    """`filling`, and the time of a step then. A group's steps get cheaper in a longer run."""
+    for _ in range(ROUNDS):
+        before = recipe.steps
+        recipe = filling(time_s, recipe, step_s)
+        if not isinstance(step_time, Prediction) or 1 / FILLED < recipe.steps / before < FILLED:
+            break
+        step_s = step_time(given, recipe)
+    return recipe, step_s
+
+
+def refusal(given: Draft, recipe: Recipe, step_time: StepTime, step_s: float, tokens: int | None) -> UserError:
+    """The error for a `recipe` that cannot be held, or that takes longer than `LONGEST_S`."""
+    parameters = recipe.shape.parameters
+    if math.isinf(step_s) and isinstance(step_time, Prediction):
+        problem, remedy = step_time.lack(recipe.shape)
+    else:
+        problem = f"the run would take {roughly(run_seconds(recipe.steps, step_s))}"
+        remedy = "take fewer --tokens, or more or faster cards with --card"
+    largest = _largest_possible(given, parameters, step_time, tokens)
+    works = f"the largest size that trains within a year is about {_size_text(largest)}"
+    return UserError(
+        problem, key="--size", value=_size_text(float(f"{parameters:.2g}")), hint=f"{works}; for this one, {remedy}"
+    )
+
+
+def _largest_possible(given: Draft, refused: float, step_time: StepTime, tokens: int | None) -> float:
+    """About the largest size below the `refused` one whose run takes at most `LONGEST_S`. Few sizes are timed."""
+    rung = 2 ** (1 / RUNGS_PER_DOUBLING)
+    size = refused / rung
+    while size > scaling.SMALLEST:
+        size = float(f"{size:.2g}")
+        recipe = recipe_for(given, scaling.shape_for(size), tokens)
+        excess = run_seconds(recipe.steps, step_time(given, recipe)) / LONGEST_S
+        if excess <= 1:
+            return size
+        size /= rung if math.isinf(excess) else max(rung, excess if tokens else math.sqrt(excess))
+    return scaling.SMALLEST
+
+
+def _size_text(parameters: float) -> str:
+    """As ``--size`` is written."""
+    return count(parameters).replace("G", "B")
 
 
 def filling(time_s: float, recipe: Recipe, step_s: float) -> Recipe:

@@ -25,7 +25,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 SMALLEST = 50_000
-LARGEST = 30_000_000_000
+LARGEST = 100_000_000_000
 """The parameters of a model whose shape can be chosen."""
 
 REFERENCE_PARAMETERS = 135e6
