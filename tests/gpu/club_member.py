@@ -2,10 +2,13 @@
 
 import json
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from gpu import counting
+from shoal.core.world import Work
 from shoal.mixing.capabilities import rounds_of
+from shoal.runtime.elastic.replicas import bases
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
 from shoal.runtime.loop.epoch_loop import Training
 from shoal.runtime.step.step import Step
@@ -31,9 +34,13 @@ def train_together():
 
 
 def undo_rounds_every(steps):
-    """All members take back the same two rounds, as after a failure."""
+    """All members take back the same two rounds, as after a failure. They then encode a snapshot, as for a newcomer."""
     path = Path(LOG).resolve()
     after_step = Training._after_step
+
+    def encode(blocks):
+        for block in blocks:
+            bases._encoded(block)
 
     async def undoing(training, done):
         rounds = rounds_of(training.parts.mixing)
@@ -41,6 +48,7 @@ def undo_rounds_every(steps):
             await rounds.apply_overdue()
             if rounds.undoable_rounds >= 2:
                 await rounds.undo(2)
+                await training.world.run(partial(encode, training.parts.blocks), Work("copy", lane="update", slow=True))
                 _log(path, undone=done)
         await after_step(training, done)
 

@@ -188,6 +188,28 @@ def test_a_device_that_cannot_compute_the_job_is_named_at_the_start(
     assert ran.returncode == 2 and message in " ".join(ran.stderr.split()) and "step 4/4" not in ran.stdout
 
 
+def test_a_device_that_loses_overlapped_transfers_trains_without_them() -> None:
+    program = f"""{INSTALL}
+import torch
+from shoal.job import Job
+from shoal.memory import _shuttle
+from shoal.runtime.processes.self_test import secure
+from shoal.utils import kernels
+
+job = Job.model_validate(dict(model=dict(args=dict(layers=1, width=16, heads=1)), optimizer=dict(name="muon")))
+store = _shuttle._store
+print(repr(secure(torch.device("standin"), "bfloat16", job)), kernels.are_plain())
+_shuttle._store = lambda *both, non_blocking: None if non_blocking else store(*both, non_blocking=False)
+print(secure(torch.device("standin"), "bfloat16", job), kernels.are_plain())
+"""
+    ran = forks.run([sys.executable, "-c", program])
+    assert ran.returncode == 0, ran.stderr
+    sound, faulty = ran.stdout.splitlines()
+    assert sound == "'' False"
+    assert "lean state with Muon in float32 has a relative error" in faulty
+    assert "passes with plain operators, which" in faulty and faulty.endswith("True")
+
+
 def test_doctor_and_probe_find_the_device(home: Path) -> None:
     program = f"""{INSTALL}
 import os, torch

@@ -106,6 +106,18 @@ def test_a_write_and_another_model_reach_the_working_copies(form, tmp_path):
     assert worker.loss(9) == plain.loss(9)
 
 
+@each_form
+def test_initial_values_from_a_peer_reach_the_working_copies(form, tmp_path):
+    worker = Worker(form, tmp_path)
+    plain = Worker("resident", tmp_path)
+    first_loss = worker.loss(9)
+    for block in (*worker.blocks, *plain.blocks):
+        for parameter in block.params:
+            parameter.data.mul_(0.5)
+        block.fetch()
+    assert worker.loss(9) == plain.loss(9) != first_loss
+
+
 def test_the_next_bucket_arrives_and_the_last_one_leaves_during_an_update(tmp_path):
     worker = Worker(FORMS[1], tmp_path)
     worker.train(range(1))

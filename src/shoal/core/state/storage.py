@@ -134,6 +134,10 @@ class LeanHome(Home):
         super().take_in(params, pieces, lent=lent)
         self._parameters = [*zip(params, pieces, strict=True)]
 
+    def fetch(self, pieces: Sequence[Tensor]) -> None:
+        for parameter, _ in self._parameters:
+            self._keeper.note_writing(parameter)
+
     def store(self, pieces: Sequence[Tensor]) -> None:
         for parameter, _ in () if self._has_refreshed else self._parameters:
             self._keeper.note_writing(parameter)
