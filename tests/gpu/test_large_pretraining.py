@@ -20,7 +20,7 @@ SHALLOW = scale_model.LARGE | {"model.args.num_hidden_layers": 8}
 EVENTS = """\
 from gpu import club_member
 club_member.train_together()
-club_member.undo_rounds_every(10)
+club_member.undo_rounds_every(4)
 club_member.spike_in_company(22)
 """
 

@@ -14,6 +14,8 @@ from shoal.mixing import _deltas, _flat
 from shoal.mixing._deltas import StreamedDeltas
 from shoal.mixing.agreed import AGREED
 from shoal.runtime.elastic.replicas.tuning import Tuner
+from shoal.runtime.loop.consensus import MeanModel
+from shoal.runtime.loop.epoch_loop import Training
 from shoal.simulation.virtual.faults import Crash
 
 pytestmark = pytest.mark.system
@@ -73,6 +75,34 @@ def test_the_agreed_weights_stay_identical_through_undone_rounds_and_a_failure(m
         assert all(torch.equal(first, other) for other in others)
     models = [members.exported(peer) for peer in cluster.peers[:3]]
     assert all(torch.equal(model[name], tensor) for model in models for name, tensor in models[0].items())
+
+
+def test_an_evaluation_holds_the_agreed_weights_only_during_its_epoch(make_job, monkeypatch, tmp_path):
+    def shares_agreed_weights(mean):
+        trained = dict(mean._model.named_parameters())
+        return any(p.data_ptr() != trained[name].data_ptr() for name, p in mean.parameters.items())
+
+    async def refreshing(mean, step):
+        distance = await refresh(mean, step)
+        if shares_agreed_weights(mean):
+            means[mean._world.me] = mean
+        return distance
+
+    async def beginning(training):
+        if (earlier := means.pop(training.world.me, None)) is not None:
+            held.append(shares_agreed_weights(earlier))
+        await begin(training)
+
+    means = {}
+    held = []
+    refresh = MeanModel.refresh
+    begin = Training.begin
+    monkeypatch.setattr(MeanModel, "refresh", refreshing)
+    monkeypatch.setattr(Training, "begin", beginning)
+    cluster = homes(3, FAST)
+    job = make_job(*MUON, "batch={size=6, micro=6}", "run.steps=10", "run.eval_every=4")
+    assert not Members(job, plan_of(job), cluster, tmp_path).run(cluster.peers, Crash("p0002", step=8)).errors
+    assert held and not any(held)
 
 
 def test_a_group_with_a_lean_member_sums_only_exact_gradients(make_job, monkeypatch, tmp_path):

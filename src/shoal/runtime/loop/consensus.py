@@ -258,6 +258,11 @@ class MeanModel(MeanValues):
                 block.step(values, 0.0)
         transfer.take_buffers(self._model, transfer.buffers(self.copy))
 
+    def release(self) -> None:
+        """Stop sharing the `known` values, so that their memory is freed when they are replaced."""
+        for block in self._shared if self._known is not None else ():
+            self._share(block, block.x.detach())
+
     async def _mean_of(self, block: Block, step: int) -> tuple[float, float]:
         if block not in self._shared:
             return await super()._mean_of(block, step)

@@ -286,6 +286,11 @@ class Training:
         await self.parts.trainer.finish()
         await self.stopping.finish()
 
+    def release_mean(self) -> None:
+        """Call it before the next epoch, which may replace the agreed weights."""
+        if self._evaluator.mean is not None:
+            self._evaluator.mean.release()
+
     @property
     def save_was_interrupted(self) -> bool:
         return self.saver is not None and self.saver.interrupted

@@ -255,8 +255,10 @@ class Run:
         history = self._history
         was_interrupted = self._training is not None and self._training.save_was_interrupted
         history.record_epoch_end(save_was_interrupted=was_interrupted)
-        if self._training is not None and not self._training.epoch.keeps_parts:
-            self._training = None  # so that its stages can be freed before the next ones are loaded
+        if self._training is not None:
+            self._training.release_mean()
+            if not self._training.epoch.keeps_parts:
+                self._training = None  # so that its stages can be freed before the next ones are loaded
         with interlude(self._world, "membership"):
             epoch = await self._membership.enter(self._parts)
         if epoch is None:
