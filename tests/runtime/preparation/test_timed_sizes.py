@@ -43,6 +43,9 @@ class Cliffs(dial.Prediction):
     def least_s(self, recipe):
         return recipe.flops_per_step / 10 ** (13 + self.seed % 4)
 
+    def likely_holds(self, recipe):
+        return True
+
     def lack(self, shape):
         return "it does not fit", "add memory"
 

@@ -61,6 +61,10 @@ LEAST_MAIN_BYTES = 16.0
 CARD_NEEDS = 6.4, 3.4e9
 MAIN_NEEDS = 16.5, 3.3e9
 """The bytes per parameter, and the further bytes, with which a large model fits as lean state."""
+RESIDENT_NEEDS = (15.0, 3.4e9), (10.5, 3.3e9)
+"""Both of them, if the exact weights are on the card."""
+LARGE_MODEL = 2e8
+"""The parameters from which these needs apply."""
 POOL_BYTES = 8
 """For each element of an activation, and its gradient."""
 POOL_SLOWDOWN = 10.0
@@ -140,6 +144,17 @@ class Predicted(Prediction):
 
     def least_s(self, recipe: Recipe) -> float:
         return recipe.flops_per_step / sum(card.product_flops for card in self.cards)
+
+    def likely_holds(self, recipe: Recipe) -> bool:
+        memories = self.cards[0].memory_gib * 2**30, self.main_bytes
+
+        def suffices(needs: Sequence[tuple[float, float]]) -> bool:
+            pairs = zip(needs, memories, strict=True)
+            return all(slope * recipe.shape.parameters + base <= nbytes for (slope, base), nbytes in pairs)
+
+        if recipe.shape.parameters < LARGE_MODEL or self._suits_pool(recipe):
+            return True
+        return suffices((CARD_NEEDS, MAIN_NEEDS)) or suffices(RESIDENT_NEEDS)
 
     def lack(self, shape: Shape) -> tuple[str, str]:
         problem = (

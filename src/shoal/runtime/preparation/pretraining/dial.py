@@ -52,6 +52,10 @@ class Prediction(ABC):
         """A lower bound that takes no time to compute."""
 
     @abstractmethod
+    def likely_holds(self, recipe: Recipe) -> bool:
+        """An estimate that takes no time to compute."""
+
+    @abstractmethod
     def lack(self, shape: Shape) -> tuple[str, str]:
         """Why the devices cannot hold a model, and what would help."""
 
@@ -167,11 +171,14 @@ def _largest_possible(given: Draft, refused: float, step_time: StepTime, tokens:
     rung = 2 ** (1 / RUNGS_PER_DOUBLING)
     size = refused / rung
     while size > scaling.SMALLEST:
-        size = float(f"{size:.2g}")
-        recipe = recipe_for(given, scaling.shape_for(size), tokens)
+        rounded = float(f"{size:.2g}")
+        recipe = recipe_for(given, scaling.shape_for(rounded), tokens)
+        if isinstance(step_time, Prediction) and not step_time.likely_holds(recipe):
+            size /= math.sqrt(rung)
+            continue
         excess = run_seconds(recipe.steps, step_time(given, recipe)) / LONGEST_S
         if excess <= 1:
-            return size
+            return rounded
         size /= rung if math.isinf(excess) else max(rung, excess if tokens else math.sqrt(excess))
     return scaling.SMALLEST
 
