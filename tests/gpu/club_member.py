@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from gpu import counting
+from shoal.core.state import soundness
 from shoal.core.world import Work
 from shoal.mixing.capabilities import rounds_of
 from shoal.runtime.elastic.replicas import bases
@@ -56,7 +57,10 @@ def undo_rounds_every(steps):
 
 
 def spike_in_company(steps):
-    """Spoil the model once, when this member has taken so many steps with another."""
+    """Spoil the model once, when this member has taken so many steps with another. The spike is judged by short
+    windows, since a step takes many seconds here."""
+    soundness.WINDOW = 3
+    soundness.MARGIN = 2
     prepare = Trainer._prepare_step
     together = set()
 

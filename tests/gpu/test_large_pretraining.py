@@ -21,7 +21,7 @@ EVENTS = """\
 from gpu import club_member
 club_member.train_together()
 club_member.undo_rounds_every(4)
-club_member.spike_in_company(22)
+club_member.spike_in_company(13)
 """
 
 
@@ -65,13 +65,13 @@ def test_the_limits_hold_through_a_join_an_undo_a_return_an_evaluation_and_an_ex
         return started[-1]
 
     settings = ["mixing.name=adaptive", "mixing.period=2", "mixing.momentum=0.5", 'run.peer_deadline="60 s"']
-    settings += ["batch.size=2", "run.checkpoint_every=10", "run.eval_every=10", "optimizer.lr=0.002"]
+    settings += ["batch.size=2", "run.checkpoint_every=4", "run.eval_every=4", "optimizer.lr=0.002"]
     words = pretraining_words(homes[host].folder, *settings, model=scale_model.LARGE)
     hosting = start(host, *words, "--steps", 100_000, "--host")
     read(hosting, reports[host], "invitation", 1)
     joining = start(friend, "join", reports[host][-1]["invitation"], "--json")
     steps = []
-    while steps == sorted(steps) or steps[-1] % 10 != 1:  # until an evaluation after the return
+    while steps == sorted(steps) or steps[-1] % 4 != 1:  # until an evaluation after the return
         read(joining, reports[friend], "step", len(steps) + 1)
         steps.append(reports[friend][-1]["step"])
         assert hosting.poll() is None, hosting.communicate()[1]

@@ -14,7 +14,7 @@ from shoal.errors import BadMessage, Late
 from shoal.mixing import _flat, adaptive
 from shoal.mixing._delta_owners import bundle_of, chunks_of, piece_of
 from shoal.mixing._flattening import flattened
-from shoal.mixing._undo_log import Exceptions
+from shoal.mixing._undo_log import Corrections
 from shoal.mixing.group_rule import lr_factor
 from shoal.simulation.virtual.faults import Leave
 
@@ -177,15 +177,16 @@ def test_rounds_in_slabs_give_the_same_bits(options, monkeypatch):
     np.testing.assert_array_equal(parameters(), whole)
 
 
-@pytest.mark.parametrize("seed", range(5))
-def test_an_update_and_its_exceptions_restore_the_bits_before_it(seed):
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("rate", "most_share"), [(0.002, 0.26), (0.6, 0.4)], ids=["usual", "spike"])
+def test_an_update_and_its_corrections_restore_the_bits_before_it(seed, rate, most_share):
     generator = torch.Generator().manual_seed(seed)
     before = 0.02 * torch.randn(4099, generator=generator)
     before[:5] = torch.tensor([0.0, -0.0, 1e-30, torch.inf, torch.nan])
-    update = 0.002 * torch.rand((), generator=generator) * torch.randn(4099, generator=generator).sign()
-    record = Exceptions.of(before, before + update, update, lambda: update)
+    update = rate * torch.rand((), generator=generator) * torch.randn(4099, generator=generator).sign()
+    record = Corrections.of(before, before + update, update, lambda: update)
     assert torch.equal(record.before(before + update).view(torch.int32), before.view(torch.int32))
-    assert record.mask.nbytes + record.values.nbytes < before.nbytes / 4
+    assert record.errors.nbytes + record.escaped.nbytes < most_share * before.nbytes
 
 
 def test_the_momentum_pauses_while_a_set_back_is_repaired():

@@ -33,7 +33,7 @@ from shoal.mixing._outer_step import OuterStep
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._round_closing import RoundClosing
 from shoal.mixing._spares import Spares, window_of
-from shoal.mixing._undo_log import LARGE_MODEL, Copy, Exceptions, Record
+from shoal.mixing._undo_log import LARGE_MODEL, Copy, Corrections, Record
 from shoal.mixing.agreed import AGREED, MOST_UNDONE, agree_on_parameters
 
 WITHIN_MACHINE = "deltas-within-machine"
@@ -84,7 +84,7 @@ class StreamedDeltas(BaseMixing):
         self._numel = sum(block.numel for block in self.blocks)
         self._dtype = dtype_of(self.blocks)
         is_float32 = all(block.g.dtype == torch.float32 for block in self.blocks)
-        self._logs_exceptions = is_float32 and self._numel >= LARGE_MODEL
+        self._logs_corrections = is_float32 and self._numel >= LARGE_MODEL
         self._outer_step = OuterStep(context, momentum, period)
         self.bounds = Bounds(self.guard, period)
         is_group = len(heads) > 2
@@ -316,10 +316,10 @@ class StreamedDeltas(BaseMixing):
     def _apply_to_slab(self, round_: _Round, update: Sum, cut: slice, slab: FlatRange) -> Record:
         change = update.part(cut, slab)
         before = slab.read(AGREED)
-        if self._logs_exceptions:
+        if self._logs_corrections:
             after = before + change
             slab.write(AGREED, after)
-            record = Exceptions.of(before, after, change, partial(update.part, cut, slab))
+            record = Corrections.of(before, after, change, partial(update.part, cut, slab))
         else:
             slab.add(AGREED, change)
             record = Copy(before.cpu() if self.blocks[0].is_lean else before)

@@ -1,7 +1,7 @@
 """Records from which a round's change of the agreed weights is taken back to the bit.
 
-Subtracting the update restores most elements. The others have lost bits in the addition, and are kept as they were.
-With the update's signs, that is about a quarter of a copy.
+Subtracting the update restores an element, except for the last bits that the addition has rounded away. One byte holds
+those, even for the large updates of a loss spike. The few elements that have lost more are kept as they were.
 """
 
 from __future__ import annotations
@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-import numpy as np
 import torch
 from torch import Tensor
 
 LARGE_MODEL = 1 << 26
 """A model with fewer trained parameters keeps plain copies, which take fewer operators."""
+ESCAPE = -128
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,28 +26,31 @@ class Copy:
 
 
 @dataclass(frozen=True, slots=True)
-class Exceptions:
+class Corrections:
     """It is kept on the host.
 
     Args:
         update: computes the update again.
-        mask, values: one bit for each element, and the earlier values of those whose bit is set.
+        errors: of the subtraction, in units of the last place; `ESCAPE` where that does not fit into a byte.
+        escaped: the earlier values of those elements.
     """
 
     update: Callable[[], Tensor]
-    mask: Tensor
-    values: Tensor
+    errors: Tensor
+    escaped: Tensor
 
     @classmethod
-    def of(cls, before: Tensor, after: Tensor, update: Tensor, again: Callable[[], Tensor]) -> Exceptions:
+    def of(cls, before: Tensor, after: Tensor, update: Tensor, again: Callable[[], Tensor]) -> Corrections:
         """For vectors in float32."""
-        differs = (after - update).view(torch.int32) != before.view(torch.int32)
-        return cls(again, torch.from_numpy(np.packbits(differs.cpu().numpy())), before[differs].cpu())
+        errors = (after - update).view(torch.int32).sub_(before.view(torch.int32))
+        escapes = (errors <= ESCAPE).logical_or_(errors >= -ESCAPE)
+        return cls(again, errors.masked_fill_(escapes, ESCAPE).to(torch.int8).cpu(), before[escapes].cpu())
 
     def before(self, after: Tensor) -> Tensor:
         """The values from which the update has led to `after`."""
-        differs = torch.from_numpy(np.unpackbits(self.mask.numpy(), count=len(after))).bool()
-        return (after - self.update()).cpu().masked_scatter_(differs, self.values).to(after.device)
+        values = (after - self.update()).cpu()
+        values.view(torch.int32).sub_(self.errors)
+        return values.masked_scatter_(self.errors == ESCAPE, self.escaped).to(after.device)
 
 
-type Record = Copy | Exceptions
+type Record = Copy | Corrections
