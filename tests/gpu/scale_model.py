@@ -21,6 +21,7 @@ from types import SimpleNamespace
 
 import torch
 from torch import Tensor, nn
+from torch.utils._python_dispatch import _disable_current_modes
 
 from gpu import stand_in, streams, typical
 from gpu.ledger import Ledger
@@ -28,7 +29,7 @@ from shoal.cluster import cards
 from shoal.compress import _device
 from shoal.core import costs, rows
 from shoal.core.graph import fake_tensors
-from shoal.core.state import packing, transfer
+from shoal.core.state import checkpoint, packing, transfer
 from shoal.inference import answer_memory
 from shoal.job import job as jobs
 from shoal.memory import _place, _saved
@@ -36,6 +37,7 @@ from shoal.mixing import _delta_messages, _undo_log, agreed
 from shoal.models import batching, quantize, stored, weight_files
 from shoal.models.lean import head
 from shoal.planners import overhead
+from shoal.runtime.loop import run
 from shoal.runtime.loop.epoch_loop import Training
 from shoal.runtime.members import needs
 from shoal.utils import cgroups, devices, gpu, kernels
@@ -94,6 +96,7 @@ _SIZES = {
     costs: ["MAPPED_BYTES"],
     packing: ["MEMORY_BYTES"],
     _undo_log: ["LARGE_MODEL"],
+    run: ["LARGE_BYTES"],
     devices: ["WSL_PINNED_BYTES"],
     fake_tensors: ["LARGE_BYTES"],
     local: ["MAIN_STEP_BYTES"],
@@ -151,6 +154,7 @@ def install(name, scale=SCALE):
     torch.set_num_threads(1)  # OpenMP's threads would not survive the forks that follow
     quantize._by_leading_bits()  # a table of a fixed size
     _count_host_tensors(main, pinned)
+    _exempt_mapped_shards(main)
     _log_steps(log, {"card": stand_in.memory, "main": main, "pinned": pinned})
 
 
@@ -260,6 +264,20 @@ class _HostTensors(DispatchMode):
             if type(tensor) in (Tensor, nn.Parameter) and tensor.is_cpu and tensor.layout == torch.strided:
                 self._main.add(tensor.untyped_storage())
         return result
+
+
+def _exempt_mapped_shards(main):
+    """A checkpoint that is read stays in its file, whose pages the system may evict."""
+    read_shard = checkpoint.read_shard
+
+    def mapped(*arguments):
+        with _disable_current_modes():
+            shard = read_shard(*arguments)
+        for tensor in shard.tensors.values():
+            main.resize(tensor.untyped_storage(), 0)
+        return shard
+
+    checkpoint.read_shard = mapped
 
 
 def _count_host_tensors(main, pinned):

@@ -21,7 +21,7 @@ EVENTS = """\
 from gpu import club_member
 club_member.train_together()
 club_member.undo_rounds_every(4)
-club_member.spike_in_company(13)
+club_member.spike_in_company(10)
 """
 
 

@@ -1,5 +1,6 @@
 """Members with lean state train together with others."""
 
+import weakref
 from dataclasses import replace
 
 import pytest
@@ -14,6 +15,7 @@ from shoal.mixing import _deltas, _flat
 from shoal.mixing._deltas import StreamedDeltas
 from shoal.mixing.agreed import AGREED
 from shoal.runtime.elastic.replicas.tuning import Tuner
+from shoal.runtime.loop import run
 from shoal.runtime.loop.consensus import MeanModel
 from shoal.runtime.loop.epoch_loop import Training
 from shoal.simulation.virtual.faults import Crash
@@ -103,6 +105,26 @@ def test_an_evaluation_holds_the_agreed_weights_only_during_its_epoch(make_job, 
     job = make_job(*MUON, "batch={size=6, micro=6}", "run.steps=10", "run.eval_every=4")
     assert not Members(job, plan_of(job), cluster, tmp_path).run(cluster.peers, Crash("p0002", step=8)).errors
     assert held and not any(held)
+
+
+def test_the_undo_log_of_a_large_model_is_freed_when_the_next_epoch_begins(make_job, monkeypatch, tmp_path):
+    async def ending(mixing, t):
+        if mixing.world.me == "p0000":
+            epochs.add(mixing.world.members.epoch)
+            used.add(mixing)
+            counts.append(len(used))
+        await end(mixing, t)
+
+    epochs = set()
+    used = weakref.WeakSet()
+    counts = []
+    end = StreamedDeltas.end
+    monkeypatch.setattr(StreamedDeltas, "end", ending)
+    monkeypatch.setattr(run, "LARGE_BYTES", 0)
+    cluster = homes(3, FAST)
+    job = make_job(*MUON, "batch={size=6, micro=6}", "run.steps=10", "run.eval_every=4")
+    assert not Members(job, plan_of(job), cluster, tmp_path).run(cluster.peers, Crash("p0002", step=6)).errors
+    assert len(epochs) > 1 and set(counts) == {1}
 
 
 def test_a_group_with_a_lean_member_sums_only_exact_gradients(make_job, monkeypatch, tmp_path):

@@ -11,6 +11,7 @@ A worker that cannot read its data first saves the steps that are done.
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
@@ -39,6 +40,9 @@ from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.compute import is_data_failure
 from shoal.runtime.step.setup import Parts
 from shoal.utils.system import quoted
+
+LARGE_BYTES = 1 << 28
+"""For a smaller model, collecting an epoch's garbage at once is not worth the time."""
 
 
 class Run:
@@ -267,6 +271,8 @@ class Run:
             self._job, epoch, self._membership, self._run_options, history, self._stopping, self._hooks
         )
         self._stopping = self._training.stopping
+        if self._world.numeric and self._world.open and sum(b.nbytes for b in epoch.parts.blocks) >= LARGE_BYTES:
+            gc.collect()  # the former synchronisation algorithm is in reference cycles, with its vectors
         if self._chat is not None:
             self._chat.stopping = self._stopping
         self._announce(self._training, epoch)
