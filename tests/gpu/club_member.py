@@ -1,16 +1,16 @@
 """Events for a club's member in `gpu.scale_model`, and counts of what its passes do."""
 
 import json
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from gpu import counting
+from shoal.core.plan import split
 from shoal.core.state import soundness
 from shoal.core.world import Work
 from shoal.mixing.capabilities import rounds_of
 from shoal.runtime.elastic.replicas import bases
-from shoal.runtime.elastic.replicas.rules import ReplicaRules
+from shoal.runtime.elastic.replicas.tuning import Tuner
 from shoal.runtime.loop.epoch_loop import Training
 from shoal.runtime.step.step import Step
 from shoal.runtime.step.trainer import Trainer
@@ -29,9 +29,9 @@ def _log(path, **entry):
 
 
 def train_together():
-    """No member is left out, although a batch this small would be faster on one machine."""
-    tuner = ReplicaRules.tuner
-    ReplicaRules.tuner = lambda rules, reports: replace(tuner(rules, reports), everyone=True)
+    """All members have equal shares, although a batch this small would be faster on one machine."""
+    Tuner._divisions = lambda tuner, trials: [(0.0, split(tuner.batch, [*tuner.speeds]))]
+    Tuner._loses_progress = lambda tuner, shares: False
 
 
 def undo_rounds_every(steps):

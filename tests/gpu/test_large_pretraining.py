@@ -21,7 +21,7 @@ EVENTS = """\
 from gpu import club_member
 club_member.train_together()
 club_member.undo_rounds_every(4)
-club_member.spike_in_company(10)
+club_member.spike_in_company(8)
 """
 
 
@@ -71,7 +71,7 @@ def test_the_limits_hold_through_a_join_an_undo_a_return_an_evaluation_and_an_ex
     read(hosting, reports[host], "invitation", 1)
     joining = start(friend, "join", reports[host][-1]["invitation"], "--json")
     steps = []
-    while steps == sorted(steps) or steps[-1] % 4 != 1:  # until an evaluation after the return
+    while steps[:-4] == sorted(set(steps[:-4])):  # until an evaluation after the return
         read(joining, reports[friend], "step", len(steps) + 1)
         steps.append(reports[friend][-1]["step"])
         assert hosting.poll() is None, hosting.communicate()[1]
