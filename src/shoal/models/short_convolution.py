@@ -51,7 +51,8 @@ class _Decoder(nn.Module):
 
 
 def _has_whole_windows(args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-    return len(args) <= 1 and kwargs.get("attention_mask") is None and kwargs.get("past_key_values") is None
+    """The name of the cache depends on the version of transformers."""
+    return len(args) <= 1 and all(kwargs.get(name) is None for name in ("attention_mask", "cache", "past_key_values"))
 
 
 class _Convolution(nn.Module):
