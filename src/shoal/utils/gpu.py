@@ -284,13 +284,13 @@ def precision_on(device: torch.device, precision: str) -> str:
     """What `device` computes in at this value of ``run.precision``."""
     if precision != "auto":
         return precision
-    native = cpu_has_bfloat16() if device.type == "cpu" else _described(device.type, device.index or 0).bfloat16
+    native = _described(device.type, device.index or 0).bfloat16 if is_gpu(device) else cpu_has_bfloat16()
     return "bfloat16" if native else "float32"
 
 
 def prefers_float16(device: torch.device) -> bool:
     """Whether float16 is the only fast 16-bit type of `device`."""
-    if device.type == "cpu" or device.type in _widened:
+    if not is_gpu(device) or device.type in _widened:
         return False
     gpu = _described(device.type, device.index or 0)
     return gpu.float16 and not gpu.bfloat16
