@@ -60,7 +60,8 @@ LEAST_MAIN_BYTES = 16.0
 """Every plan of a member with the default optimizer and algorithm needs one of these, for each parameter."""
 CARD_NEEDS = 6.4, 3.4e9
 MAIN_NEEDS = 16.5, 3.3e9
-"""The bytes per parameter, and the further bytes, with which a large model fits as lean state."""
+"""The bytes per parameter, and the further bytes, with which a large model fits as lean state. They are fitted to
+the planner's results, and serve only the advice in a refusal."""
 RESIDENT_NEEDS = (15.0, 3.4e9), (10.5, 3.3e9)
 """Both of them, if the exact weights are on the card."""
 LARGE_MODEL = 2e8
@@ -68,6 +69,7 @@ LARGE_MODEL = 2e8
 POOL_BYTES = 8
 """For each element of an activation, and its gradient."""
 POOL_SLOWDOWN = 10.0
+"""No pool is planned whose links would take this many times as long as its cards. It is a judgement, not measured."""
 
 
 def pretraining_worth(dial: Dial, overrides: Sequence[str], club: Predicted) -> Worth:
