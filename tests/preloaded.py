@@ -75,8 +75,8 @@ def preload():
             importlib.import_module(name)
     if preloading.pretrained_modules():  # with a GPU, a backward pass starts threads
         importlib.import_module("warm_up").run()
-    for seam in registry.SEAMS:
-        registry.names(seam)
+    for kind in registry.KINDS:
+        registry.names(kind)
     shortcuts.install()
     shortcuts.command_tree(app)
     shared_cache = verdicts.cache_folder()

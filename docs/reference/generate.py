@@ -341,7 +341,7 @@ SECTIONS: dict[str, Callable[[], Iterator[str]]] = {
     "verdicts": experiments,
     "../systems": short_verdicts,
     **{f"../{paper}": partial(paper_verdicts, paper) for paper in TITLE_PAPERS},
-    **{kind: partial(strategies, kind) for kind in registry.SEAMS},
+    **{kind: partial(strategies, kind) for kind in registry.KINDS},
     "compress": codecs,
     "schedule": schedules,
     "topology": topologies,

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from shoal.cli.completion import complete_key, complete_run, complete_seam, complete_task, complete_toml
+from shoal.cli.completion import complete_key, complete_kind, complete_run, complete_task, complete_toml
 from shoal.utils.registry import names
 
 
 def test_kinds_of_strategy_are_completed() -> None:
-    assert complete_seam("t") == ["tasks", "topology", "transport"]
+    assert complete_kind("t") == ["tasks", "topology", "transport"]
 
 
 def test_keys_of_a_job_and_the_strategies_they_name() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from shoal.utils.registry import SEAMS, names
+from shoal.utils.registry import KINDS, names
 
 Shoal = Callable[..., Any]
 
@@ -14,7 +14,7 @@ Shoal = Callable[..., Any]
 @pytest.mark.system
 def test_list_has_every_strategy_of_every_seam_with_a_line(shoal: Shoal) -> None:
     out = shoal("list").out
-    for seam, question in SEAMS.items():
+    for seam, question in KINDS.items():
         assert f"{seam}: {question}" in out
         for name in names(seam):
             assert any(line.split(maxsplit=1)[0] == name and len(line.split()) > 1 for line in out.splitlines())
@@ -29,7 +29,7 @@ def test_list_of_one_seam(shoal: Shoal) -> None:
 @pytest.mark.system
 def test_list_as_json(shoal: Shoal) -> None:
     rows = [json.loads(line) for line in shoal("list", "--json").out.splitlines()]
-    assert {(row["seam"], row["name"]) for row in rows} == {(seam, name) for seam in SEAMS for name in names(seam)}
+    assert {(row["seam"], row["name"]) for row in rows} == {(seam, name) for seam in KINDS for name in names(seam)}
     assert all(row["summary"] for row in rows)
 
 

@@ -20,7 +20,7 @@ def page(name: str) -> str:
     return (ROOT / "docs" / name).read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("kind", registry.SEAMS)
+@pytest.mark.parametrize("kind", registry.KINDS)
 def test_every_strategy_has_a_summary_and_a_section(kind: str) -> None:
     text = page(f"reference/{kind}.md")
     for entry in registry.entries(kind):

@@ -45,7 +45,7 @@ def seam(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     }
     for name, text in files.items():
         (folder / name).write_text(text)
-    monkeypatch.setattr(registry, "__file__", str(tmp_path / "utils" / "registry.py"))
+    monkeypatch.setattr(registry, "_package", lambda: tmp_path)
     monkeypatch.setattr(shoal, "__path__", [*shoal.__path__, str(tmp_path)])
     yield "toys"
     for name in [name for name in sys.modules if name.startswith("shoal.toys")]:
@@ -74,7 +74,7 @@ def test_a_strategy_of_ones_own_is_named_by_module_and_attribute(seam: str) -> N
     assert registry.strategy(seam, "collections:OrderedDict").__name__ == "OrderedDict"
 
 
-@pytest.mark.parametrize("name", sorted(registry.SEAMS))
+@pytest.mark.parametrize("name", sorted(registry.KINDS))
 def test_every_seam_is_a_room_and_every_strategy_has_a_summary(name: str) -> None:
     assert (ROOT / name).is_dir()
     assert all(entry.summary for entry in registry.entries(name))
@@ -83,7 +83,7 @@ def test_every_seam_is_a_room_and_every_strategy_has_a_summary(name: str) -> Non
 @pytest.mark.system
 def test_listing_everything_imports_neither_torch_nor_numpy() -> None:
     code = (
-        "import sys; from shoal.utils import registry; [registry.entries(seam) for seam in registry.SEAMS];"
+        "import sys; from shoal.utils import registry; [registry.entries(seam) for seam in registry.KINDS];"
         "print({'torch', 'numpy'} & set(sys.modules))"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120)

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 
-def complete_seam(incomplete: str) -> list[str]:
-    from shoal.utils.registry import SEAMS
+def complete_kind(incomplete: str) -> list[str]:
+    from shoal.utils.registry import KINDS
 
-    return sorted(name for name in SEAMS if name.startswith(incomplete))
+    return sorted(name for name in KINDS if name.startswith(incomplete))
 
 
 def complete_topology(incomplete: str) -> list[str]:
@@ -62,7 +62,7 @@ def complete_lab(incomplete: str) -> list[str]:
 def _strategies(key: str) -> list[str]:
     from shoal.utils.registry import names
 
-    seam = {
+    kind = {
         "model.task": "tasks",
         "mixing.name": "mixing",
         "mixing.topology": "topology",
@@ -73,7 +73,7 @@ def _strategies(key: str) -> list[str]:
         "compress.name": "compress",
         "mixing.codec": "compress",
     }
-    return names(seam[key]) if key in seam else []
+    return names(kind[key]) if key in kind else []
 
 
 def _paths(incomplete: str, wanted: Callable[[Path], bool]) -> list[str]:

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from shoal.cli.commands import app
-from shoal.cli.completion import complete_seam
+from shoal.cli.completion import complete_kind
 from shoal.cli.descriptions import recipe_text
 from shoal.errors import UserError
 from shoal.utils.terminal import echo
@@ -22,29 +22,29 @@ RECIPES = "recipes"
     epilog="\b\nExamples:\n  shoal list\n  shoal list topology\n  shoal list recipes",
 )
 def list_strategies(
-    seam: Annotated[
+    kind: Annotated[
         str | None,
-        typer.Argument(metavar="[KIND]", help="List only this kind, such as mixing.", autocompletion=complete_seam),
+        typer.Argument(metavar="[KIND]", help="List only this kind, such as mixing.", autocompletion=complete_kind),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per strategy.")] = False,
 ) -> None:
     """List the strategies that a job can name, one line each. `shoal list recipes` lists the published systems."""
-    from shoal.utils.registry import SEAMS, entries
+    from shoal.utils.registry import KINDS, entries
 
-    if seam == RECIPES:
+    if kind == RECIPES:
         _list_recipes(as_json=as_json)
         return
-    if seam is not None and seam not in SEAMS:
-        hint = f"write one of {', '.join(sorted([*SEAMS, RECIPES]))}"
-        raise UserError("no such kind of strategy", value=seam, hint=hint)
-    seams = [seam] if seam else list(SEAMS)
-    for name in seams:
+    if kind is not None and kind not in KINDS:
+        hint = f"write one of {', '.join(sorted([*KINDS, RECIPES]))}"
+        raise UserError("no such kind of strategy", value=kind, hint=hint)
+    kinds = [kind] if kind else list(KINDS)
+    for name in kinds:
         strategies = entries(name)
         if as_json:
             for entry in strategies:
-                echo(json.dumps({"seam": entry.seam, "name": entry.name, "summary": entry.summary}))
+                echo(json.dumps({"seam": entry.kind, "name": entry.name, "summary": entry.summary}))
             continue
-        echo(f"{name}: {SEAMS[name]}")
+        echo(f"{name}: {KINDS[name]}")
         width = max((len(entry.name) for entry in strategies), default=0)
         for entry in strategies:
             echo(f"  {entry.name:<{width}}  {entry.summary}")

@@ -57,14 +57,14 @@ def _check_names(
     from shoal import compress
     from shoal.utils import registry
 
-    for flag, seam, names in (
+    for flag, kind, names in (
         ("--mixing", "mixing", mixings),
         ("--topology", "topology", topologies),
         ("--planner", "planners", planners),
     ):
         for name in names:
             try:
-                registry.strategy(seam, name)
+                registry.strategy(kind, name)
             except UserError as error:
                 raise UserError(error.problem, key=flag, value=name, hint=error.hint) from error
     for name in codecs:

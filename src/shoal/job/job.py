@@ -295,21 +295,21 @@ def validate_options(job: Job) -> dict[str, BaseModel]:
     problems += _name_problems(job, "schedule", "plan.schedule", job.plan.schedule)
     validated: dict[str, BaseModel] = {}
     context = FILE if job.source.file else None
-    for seam, at, chosen in _strategies(job):
+    for kind, at, chosen in _strategies(job):
         name, _ = registry.split(chosen)
-        wrong = _name_problems(job, seam, ".".join(at if isinstance(chosen, str) else (*at, "name")), name)
+        wrong = _name_problems(job, kind, ".".join(at if isinstance(chosen, str) else (*at, "name")), name)
         problems += wrong
         if wrong:
             continue
         try:
-            options = registry.options(seam, with_recorded_options(job, seam, chosen), context=context)
+            options = registry.options(kind, with_recorded_options(job, kind, chosen), context=context)
         except ValidationError as failed:
             problems += job.source.problems(
-                failed, type(job), at=job.place(at), options=registry.options_model(seam, name)
+                failed, type(job), at=job.place(at), options=registry.options_model(kind, name)
             )
         else:
             if options is not None:
-                validated[seam] = options
+                validated[kind] = options
     check(problems, file=job.source.file)
     return validated
 
@@ -327,15 +327,15 @@ def _strategies(job: Job) -> Iterator[tuple[str, tuple[str, ...], registry.Chose
         yield "topology", ("mixing", "topology"), job.mixing.topology
 
 
-def with_recorded_options(job: Job, seam: str, chosen: registry.Chosen) -> registry.Chosen:
+def with_recorded_options(job: Job, kind: str, chosen: registry.Chosen) -> registry.Chosen:
     """`chosen` with those of `Job.defaults` that are no longer the strategy's own.
 
     Raises:
         pydantic.ValidationError: `chosen` has an unknown option or an invalid value.
     """
     name, given = registry.split(chosen)
-    recorded = (job.defaults or {}).get(OPTION_TABLES.get(seam, ""), {}).get(name)
-    if not recorded or (options := registry.options(seam, chosen)) is None:
+    recorded = (job.defaults or {}).get(OPTION_TABLES.get(kind, ""), {}).get(name)
+    if not recorded or (options := registry.options(kind, chosen)) is None:
         return chosen
     unset = type(options).model_fields.keys() - given.keys()
     current = _default_options(options)
@@ -352,26 +352,26 @@ def with_default_options(job: Job) -> Job:
     """`job` with the `Job.defaults` of those of its strategies that are part of Shoal."""
     defaults = dict[str, dict[str, dict[str, Any]]]()
     for part in job.by_mixing:
-        for seam, _, chosen in _strategies(part):
+        for kind, _, chosen in _strategies(part):
             name, _ = registry.split(chosen)
-            if seam in OPTION_TABLES and ":" not in name:
-                table = OPTION_TABLES[seam]
+            if kind in OPTION_TABLES and ":" not in name:
+                table = OPTION_TABLES[kind]
                 recorded = (job.defaults or {}).get(table, {}).get(name, {})
-                if values := _default_options(part.options[seam]) | recorded:
+                if values := _default_options(part.options[kind]) | recorded:
                     defaults.setdefault(table, {}).setdefault(name, {}).update(values)
     return job.with_values({"defaults": defaults or None})
 
 
-def _name_problems(job: Job, seam: str, key: str, name: str) -> list[UserError]:
+def _name_problems(job: Job, kind: str, key: str, name: str) -> list[UserError]:
     """The error in a strategy's name, as a list of at most one."""
-    known = registry.names(seam)
+    known = registry.names(kind)
     if name in known:
         return []
     if ":" not in name:
-        return [job.error(key, f"no such {seam}", hint=schema.nearest(name, known))]
+        return [job.error(key, f"no such {kind}", hint=schema.nearest(name, known))]
     imports.append_to_path(job.base)
     try:
-        registry.strategy(seam, name)
+        registry.strategy(kind, name)
     except UserError as error:
         return [job.error(key, error.problem, hint=error.hint or "write package.module:name")]
     return []

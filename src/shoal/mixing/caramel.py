@@ -39,9 +39,9 @@ from shoal.mixing._base import options_of
 from shoal.mixing._protocol import Context
 from shoal.mixing._two_hops import ordered_sum
 from shoal.mixing.all_reduce import AllReduce
+from shoal.planners._collectives import best_piece_count
 from shoal.utils import registry
 
-MAX_DEPTH = 8
 USUAL_UNIT = 32 << 10
 """The `unit` where links are unknown: that of 1 Gbit/s."""
 SAFETY = 1.001
@@ -56,11 +56,6 @@ class Options(registry.Options):
         description="Bytes whose transfer takes as long as the fixed cost of a message. Raise it to split buckets into"
         ' fewer pieces. "auto" takes it from the links of the cluster file.',
     )
-
-
-def depth(nbytes: int, unit: int) -> int:
-    """The number of pieces d that minimises ``d * unit + nbytes / d``: their fixed costs, and one piece's transfer."""
-    return min(range(1, MAX_DEPTH + 1), key=lambda count: count * unit + nbytes / count)
 
 
 class DeadlineQueue:
@@ -142,7 +137,7 @@ class Caramel(AllReduce):
         peers = sorted(block.owners.peers)
         sums = list[Task[None]]()
         guard = None if self.gate.expects_overflow else self.guard
-        for k, cut in enumerate(chunks(wire.numel(), depth(block.wire_nbytes, self._unit))):
+        for k, cut in enumerate(chunks(wire.numel(), best_piece_count(block.wire_nbytes, self._unit))):
             piece = wire[cut].data  # its own version counter: other pieces are written while this one is sent
             tag = Tag("reduce", t, (*block.key, k))
             send = partial(self._queue.send, (t, self._deadline[block.key], k))

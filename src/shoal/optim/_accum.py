@@ -8,50 +8,14 @@ from typing import Any, ClassVar
 from weakref import WeakValueDictionary
 
 import torch
-from pydantic import Field
 from torch import Tensor
 
 from shoal.errors import UserError
-from shoal.optim._common import Decay, Epsilon, OptimOptions
-
-VECTORS = ("exp_avg", "exp_avg_sq", "accum")
-
-HORIZONS, LEAST_STEPS = 10, 10_000
-"""AccumAdam suits runs of at least `HORIZONS` times its second moment's horizon and `LEAST_STEPS` steps. The paper's
-runs have 14 times and 100,000; in Shoal's runs of 350 to 2,500 steps it was worse."""
+from shoal.optim.gradient_window import VECTORS, AccumOptions
 
 CHUNK = 2**17
 """Elements updated at a time on a CPU, so that temporaries stay in the cache. On one thread this takes 0.4 times as
 long as a single pass for 10⁶ to 3·10⁶ elements, and equally long below 10⁵."""
-
-
-class AccumOptions(OptimOptions):
-    """Options of AccumAdam and AccumAdamW.
-
-    Args:
-        betas: decay rates of the first and second moment. With gossip, a first value of about 0.95 can help.
-        eps: added to the square root of the second moment.
-        window: steps over which gradients are averaged for the moments. Raise it with the number of workers; the paper
-            uses 4 to 8 for 8 to 32 workers.
-    """
-
-    betas: tuple[Decay, Decay] = (0.9, 0.999)
-    eps: Epsilon = 1e-8
-    window: int = Field(4, ge=1)
-
-    @property
-    def vectors(self) -> int:
-        return len(VECTORS)
-
-    @property
-    def horizon(self) -> float:
-        """The steps that the second moment remembers."""
-        return self.window / (1.0 - self.betas[1]) if self.betas[1] < 1.0 else math.inf
-
-    @property
-    def least_steps(self) -> float:
-        """The length of a run from which it may beat Adam."""
-        return max(LEAST_STEPS, HORIZONS * self.horizon)
 
 
 class AccumOptimizer(torch.optim.Optimizer):

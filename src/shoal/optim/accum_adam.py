@@ -17,8 +17,8 @@ C, with beta2 in the update of v.
 """
 
 from shoal.optim._accum import AccumOptimizer
-from shoal.optim._accum import AccumOptions as Options
 from shoal.optim._common import strategy_of
+from shoal.optim.gradient_window import AccumOptions as Options
 
 __all__ = ["AccumAdam", "Options", "strategy"]
 

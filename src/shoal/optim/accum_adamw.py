@@ -4,8 +4,8 @@ Parameters shrink by ``1 - lr * weight_decay`` before each `accum-adam` step. Wi
 """
 
 from shoal.optim._accum import AccumOptimizer
-from shoal.optim._accum import AccumOptions as Options
 from shoal.optim._common import strategy_of
+from shoal.optim.gradient_window import AccumOptions as Options
 
 __all__ = ["AccumAdamW", "Options", "strategy"]
 

@@ -18,7 +18,7 @@ from shoal.job import AUTO, Job
 from shoal.job.job import with_recorded_options
 from shoal.job.model import CLIP, CLIP_LOSS
 from shoal.mixing import Setting, Traits, unfit
-from shoal.optim._accum import AccumOptions
+from shoal.optim.gradient_window import AccumOptions
 from shoal.planners._collectives import HANDLING_S
 from shoal.planners._replica_links import network_of
 from shoal.utils import registry, schema, slices

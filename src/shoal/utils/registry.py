@@ -1,9 +1,12 @@
 """Find a strategy by the name of its file, without importing it.
 
-Each extension point (`SEAMS`) is a package whose public modules are strategies: ``mixing/gossip.py`` is ``gossip``,
+Each extension point (`KINDS`) is a package whose public modules are strategies: ``mixing/gossip.py`` is ``gossip``,
 ``topology/one_peer_exponential.py`` is ``one-peer-exponential``. ``shoal list`` shows the first line of the module's
 docstring, which is read from the source so that ``--help`` and completion never import torch. The module binds its
 class or function to ``strategy``. It may also define ``Options``, a pydantic model for its keys in the job file.
+
+The folder of a published system may hold strategies of any kind, so each also binds ``kind``, as in
+``kind = "mixing"``. This module is the only way into ``shoal.systems``, and works without that folder.
 
 A custom strategy is named as ``package.module:name``.
 """
@@ -14,7 +17,7 @@ import ast
 import difflib
 import importlib
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -25,7 +28,7 @@ from pydantic import BaseModel, ConfigDict
 
 from shoal.errors import UserError
 
-SEAMS: dict[str, str] = {
+KINDS: dict[str, str] = {
     "tasks": "what the model learns: its data, head, loss and metrics",
     "mixing": "the synchronisation algorithm that keeps model replicas in agreement",
     "topology": "which workers average with each other, and with what weights",
@@ -37,6 +40,10 @@ SEAMS: dict[str, str] = {
     "transport": "the network protocol between workers",
 }
 """Extension point (a package under ``shoal``) → its description for users."""
+WORKER_PARTS = "worker"
+"""The kind of the executors and hooks that published systems add to a worker. No job names them."""
+_STRATEGY = re.compile(r"^strategy(: \w+)? = ", re.MULTILINE)
+_KIND = re.compile(r'^kind = "(\w+)"$', re.MULTILINE)
 
 
 class Options(BaseModel):
@@ -53,7 +60,7 @@ class NoOptions(Options):
 class Entry:
     """One strategy as ``shoal list`` shows it."""
 
-    seam: str
+    kind: str
     name: str
     summary: str
 
@@ -69,20 +76,25 @@ def split(chosen: Chosen) -> tuple[str, dict[str, Any]]:
     return chosen["name"], {key: value for key, value in chosen.items() if key != "name"}
 
 
-def names(seam: str) -> list[str]:
-    """The names that can be written for `seam`, sorted."""
-    return sorted(_files(seam))
+def names(kind: str) -> list[str]:
+    """The names that can be written for `kind`, sorted."""
+    return sorted(_files(kind))
 
 
-def entries(seam: str) -> list[Entry]:
-    """Every strategy at `seam` with the first line of its docstring, without importing any of them."""
-    return [Entry(seam=seam, name=name, summary=_summary(path)) for name, path in _files(seam).items()]
+def entries(kind: str) -> list[Entry]:
+    """Every strategy at `kind` with the first line of its docstring, without importing any of them."""
+    return [Entry(kind=kind, name=name, summary=_summary(path)) for name, path in _files(kind).items()]
 
 
-def constant(seam: str, name: str, attribute: str) -> Any:
+def system_recipes() -> list[Path]:
+    """The recipes in the folders of the published systems."""
+    return [*(_package() / "systems").glob("*/*.toml")]
+
+
+def constant(kind: str, name: str, attribute: str) -> Any:
     """The constant that the file of strategy `name` assigns to `attribute`, without importing it; None if there is no
     such file or assignment."""
-    if (path := _files(seam).get(name)) is None:
+    if (path := _files(kind).get(name)) is None:
         return None
     for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         match node:
@@ -93,43 +105,44 @@ def constant(seam: str, name: str, attribute: str) -> Any:
     return None
 
 
-def load(seam: str, name: str) -> ModuleType:
-    """Import the module of strategy `name` at `seam`, or the module of a ``package.module:attribute``.
+def load(kind: str, name: str) -> ModuleType:
+    """Import the module of strategy `name` at `kind`, or the module of a ``package.module:attribute``.
 
     Raises:
         UserError: no such strategy; the message offers the nearest name.
     """
-    known = names(seam)
+    known = names(kind)
     if name in known:
-        return importlib.import_module(f"shoal.{seam}.{name.replace('-', '_')}")
+        module = _files(kind)[name].relative_to(_package()).with_suffix("")
+        return importlib.import_module(".".join(("shoal", *module.parts)))
     if ":" in name:
         try:
             return importlib.import_module(name.partition(":")[0])
         except ImportError as error:
-            raise UserError(f"cannot import this {seam} ({error})", key=seam, value=name) from error
+            raise UserError(f"cannot import this {kind} ({error})", key=kind, value=name) from error
     hint = _near(name, known) or f"write one of {', '.join(known)}"
-    raise UserError(f"no such {seam}", key=f"{seam}", value=name, hint=hint)
+    raise UserError(f"no such {kind}", key=kind, value=name, hint=hint)
 
 
-def strategy(seam: str, name: str) -> Any:
+def strategy(kind: str, name: str) -> Any:
     """The class or function of strategy `name`."""
-    module = load(seam, name)
-    if ":" in name and name not in names(seam):
+    module = load(kind, name)
+    if ":" in name and name not in names(kind):
         attribute = name.partition(":")[2]
         if not hasattr(module, attribute):
             raise UserError(
-                f"no {attribute!r} in this module", key=seam, value=name, hint=_near(attribute, dir(module))
+                f"no {attribute!r} in this module", key=kind, value=name, hint=_near(attribute, dir(module))
             )
         return getattr(module, attribute)
     return module.strategy
 
 
-def options_model(seam: str, name: str) -> type[BaseModel] | None:
+def options_model(kind: str, name: str) -> type[BaseModel] | None:
     """The option schema of strategy `name`; None for a ``package.module:name`` that has none."""
-    return getattr(load(seam, name), "Options", None if ":" in name else NoOptions)
+    return getattr(load(kind, name), "Options", None if ":" in name else NoOptions)
 
 
-def options(seam: str, chosen: Chosen, *, context: Any = None) -> BaseModel | None:
+def options(kind: str, chosen: Chosen, *, context: Any = None) -> BaseModel | None:
     """The options in `chosen`, validated by its strategy; None if that has no schema.
 
     Args:
@@ -140,24 +153,38 @@ def options(seam: str, chosen: Chosen, *, context: Any = None) -> BaseModel | No
         pydantic.ValidationError: an unknown option or an invalid value.
     """
     name, given = split(chosen)
-    model = options_model(seam, name)
+    model = options_model(kind, name)
     return None if model is None else model.model_validate(given, context=context)
 
 
-def _files(seam: str) -> Mapping[str, Path]:
-    folder = Path(__file__).parents[1] / seam
-    return _scan(folder, folder.stat().st_mtime_ns)
+@cache
+def _package() -> Path:
+    return Path(__file__).parents[1]
+
+
+def _files(kind: str) -> Mapping[str, Path]:
+    """Name → file, for the strategies of one kind, sorted by their files' names."""
+    return _scan(_package(), kind)
 
 
 @cache  # called by each of up to a thousand simulated workers
-def _scan(folder: Path, changed_ns: int) -> Mapping[str, Path]:
-    paths = sorted(p for p in folder.glob("*.py") if not p.name.startswith("_") and _is_strategy(p))
-    return {path.stem.replace("_", "-"): path for path in paths}
+def _scan(package: Path, kind: str) -> Mapping[str, Path]:
+    own = [path for path, text in _sources(package / kind, "*.py") if _STRATEGY.search(text)]
+    published = [path for path, declared in _system_kinds(package).items() if declared == kind]
+    return {path.stem.replace("_", "-"): path for path in sorted([*own, *published], key=lambda path: path.name)}
 
 
-def _is_strategy(path: Path) -> bool:
-    """A strategy module binds the name ``strategy`` at its top level; helper modules do not."""
-    return re.search(r"^strategy(: \w+)? = ", path.read_text(encoding="utf-8"), re.MULTILINE) is not None
+@cache
+def _system_kinds(package: Path) -> Mapping[Path, str]:
+    sources = _sources(package / "systems", "*/*.py")
+    return {path: match[1] for path, text in sources if (match := _KIND.search(text))}
+
+
+def _sources(folder: Path, pattern: str) -> Iterator[tuple[Path, str]]:
+    """The public modules in `folder`, with their text."""
+    for path in folder.glob(pattern):
+        if not path.name.startswith("_"):
+            yield path, path.read_text(encoding="utf-8")
 
 
 def _near(name: str, known: list[str]) -> str:

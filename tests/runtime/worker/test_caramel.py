@@ -22,8 +22,8 @@ from shoal import cluster as clusters
 from shoal.analysis.predict.choices import Choice, plan_of
 from shoal.core.world import Payload, Peer, Tag, World
 from shoal.job import load
-from shoal.mixing.caramel import MAX_DEPTH, depth
 from shoal.planners import planning
+from shoal.planners._collectives import MOST_PIECES, best_piece_count
 from shoal.runtime.hooks.windows import BeforeFirstUse
 from shoal.runtime.worker import Outcome
 from shoal.simulation.jobs import rehearse
@@ -63,7 +63,7 @@ def test_a_bucket_that_is_needed_first_overtakes_those_that_were_ready_sooner(tm
 
 
 def test_the_depth_is_the_square_root_of_the_size_in_units() -> None:
-    assert [depth(units * 1000, 1000) for units in (0, 1, 4, 9, 36, 10_000)] == [1, 1, 2, 3, 6, MAX_DEPTH]
+    assert [best_piece_count(units * 1000, 1000) for units in (0, 1, 4, 9, 36, 10_000)] == [1, 1, 2, 3, 6, MOST_PIECES]
 
 
 def test_a_parameter_is_awaited_once_and_before_any_use_outside_its_module() -> None:

@@ -18,7 +18,7 @@ from shoal.core.world import World
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.hooks.omnilearn import BatchController
+from shoal.runtime.step.batch_shares import BatchController
 from shoal.runtime.worker import Outcome, RunFolder, work
 from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Jitter, Simulation

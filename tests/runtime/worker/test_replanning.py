@@ -12,8 +12,8 @@ from shoal.core.plan import Plan
 from shoal.core.world import Members
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.hooks.omnilearn import by_speed
 from shoal.runtime.loop.replanning import remaining
+from shoal.runtime.step.batch_shares import by_speed
 
 pytestmark = pytest.mark.system
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from shoal.job import Job
-from shoal.optim._accum import AccumOptions
+from shoal.optim.gradient_window import AccumOptions
 
 ADAMS = ("adam", "adamw", "accum-adam", "accum-adamw")
 BETA1 = 0.95

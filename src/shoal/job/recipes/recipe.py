@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import UserError
-from shoal.utils import schema, toml
+from shoal.utils import registry, schema, toml
 
 FOLDER = Path(__file__).parent
 ABOUT = "recipe"
@@ -31,7 +31,7 @@ class Recipe:
 
 def names() -> list[str]:
     """All recipes, sorted."""
-    return sorted(path.stem for path in FOLDER.glob("*.toml"))
+    return sorted(_files())
 
 
 def load(name: str) -> Recipe:
@@ -42,6 +42,10 @@ def load(name: str) -> Recipe:
     """
     if name not in names():
         raise UserError("no such recipe", key="--recipe", value=name, hint=schema.nearest(name, names()))
-    raw: dict[str, Any] = tomllib.loads((FOLDER / f"{name}.toml").read_text(encoding="utf-8"))
+    raw: dict[str, Any] = tomllib.loads(_files()[name].read_text(encoding="utf-8"))
     about = raw.pop(ABOUT)
     return Recipe(name=name, overrides=tuple(f"{table}={toml.inline(keys)}" for table, keys in raw.items()), **about)
+
+
+def _files() -> dict[str, Path]:
+    return {path.stem: path for path in (*FOLDER.glob("*.toml"), *registry.system_recipes())}

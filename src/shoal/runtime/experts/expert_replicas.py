@@ -115,3 +115,7 @@ class ExpertReplicas(ReplicaLayout):
             elif home.source == world.me and not home.copied:
                 await world.run(partial(local_experts.retire, move.expert, members.since), Work("copy", lane="serve"))
         local_experts.move_out([name for name in local_experts.experts if placement[name].peer != world.me])
+
+
+kind = "worker"
+strategy = ExpertReplicas

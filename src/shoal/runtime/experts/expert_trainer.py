@@ -333,3 +333,7 @@ class ExpertTrainer(Trainer):
         for peer in others:
             while (await self.world.recv(Tag(DONE), source=peer)).body.codec == STILL_TRAINING.codec:
                 pass
+
+
+kind = "worker"
+strategy = ExpertExecutor

@@ -81,10 +81,7 @@ class FlowTrainer(Trainer):
         await self.world.run(lambda: [block.drop() for block in self.blocks], RECOVER)
 
     def take_over(self, before: Trainer | None, t: int, unfinished: FlowPaths | None) -> None:
-        """Take the place of `before` from step `t` on, of which some peer may have `unfinished` work.
-
-        Flows are searched anew: a newcomer has none, and a failure may have kept the last result from some peers.
-        """
+        """Flows are searched anew: a newcomer has none, and a failure may have kept the last result from some peers."""
         begun = None
         if isinstance(before, FlowTrainer):
             self._micro_batch_s = before._micro_batch_s
@@ -174,15 +171,5 @@ class FlowTrainer(Trainer):
         return samples_of(loaded.corpus.train, job.run.seed, t, size=job.batch.size)
 
 
-def unfinished_paths(parts: Parts | None, t: int) -> FlowPaths | None:
-    """What the next epoch's trainers need to continue step `t`, if `FlowTrainer.recover` has kept its work."""
-    return parts.trainer.unfinished(t) if parts is not None and isinstance(parts.trainer, FlowTrainer) else None
-
-
-async def continue_step(before: Parts | None, parts: Parts, t: int, paths: FlowPaths | None) -> None:
-    """Let the next epoch's `parts` continue step `t` along `paths`. Without any, the step's work is discarded."""
-    previous = None if before is None else before.trainer
-    if isinstance(previous, FlowTrainer) and paths is None:
-        await previous.discard_unfinished()
-    if isinstance(parts.trainer, FlowTrainer):
-        parts.trainer.take_over(previous, t, paths)
+kind = "worker"
+strategy = FlowExecutor

@@ -124,3 +124,7 @@ class CommonCountTrainer(Trainer):
         if self._counter is not None:
             await self._counter.close()
             self._counter = None
+
+
+kind = "worker"
+strategy = CommonCountExecutor

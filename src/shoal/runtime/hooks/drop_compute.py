@@ -120,3 +120,7 @@ def _threshold_from(timings: Sequence[Tensor]) -> Tensor:
     slowest = latencies.nansum(-1).amax(0)
     exposed = (torch.stack([r[:, -1] for r in timings]).amax(0) - slowest).clamp(min=0.0)
     return latencies.new_tensor([select_threshold(latencies, float(exposed.median()))])
+
+
+kind = "worker"
+strategy = DropCompute

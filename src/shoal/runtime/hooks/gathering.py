@@ -77,3 +77,7 @@ class _GatheringStep(Step):
 
     def _lent(self) -> list[Block]:
         return [block for stage in self.pipeline.stages.values() if stage.lent_edges for block in stage.watch.blocks]
+
+
+kind = "worker"
+strategy = GatheringExecutor

@@ -25,9 +25,8 @@ from shoal.runtime.hooks.step_coflows import REDUCE, step_graph
 
 
 def with_transfer_order(world: World, job: Job, plan: Plan) -> World:
-    """`world`, with the job's transfer order if it has one."""
-    if job.plan.transfer_order is None:
-        return world
+    """`world`, with the job's transfer order."""
+    assert job.plan.transfer_order is not None
     graph, names = step_graph(plan, plan.micro or job.batch.micro)
     ranked = [names[k] for k in coflows.order(graph, job.plan.transfer_order)]
     priorities = {name: priority for priority, name in enumerate(reversed(ranked))}
@@ -86,3 +85,7 @@ class OrderedWorld(WorldView):
             self._unsent -= Counter([priority])
             if self._unsent and (turn := self._turns.pop(max(self._unsent), None)) is not None:
                 turn.set()
+
+
+kind = "worker"
+strategy = with_transfer_order

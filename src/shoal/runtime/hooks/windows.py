@@ -151,3 +151,7 @@ class BeforeFirstUse(TorchFunctionMode):
                 self._await(value)
             elif (wait := self._waits.pop(id(value), None)) is not None:
                 wait()
+
+
+kind = "worker"
+strategy = WindowedExecutor

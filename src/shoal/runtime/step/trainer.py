@@ -29,6 +29,7 @@ from shoal.mixing.group_rule import (
     vector_lr_factor,
 )
 from shoal.optim import LearningRate
+from shoal.runtime.flows.stage_replicas import FlowPaths
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.division import divide
 from shoal.runtime.step.evaluate import OnBatch, batches, held_out_loss
@@ -402,6 +403,16 @@ class Trainer:
             finish = block.drop if scale is None else partial(_finish_update, block, scale)
             await self.world.run(finish, Work("recover", touched_bytes=block.update_bytes, lane="update"))
         return t if scale is None else self.drawn.after_turn(t)
+
+    def unfinished(self, t: int) -> FlowPaths | None:
+        """What the next epoch's trainers need to continue step `t`, if `recover` has kept its work."""
+        return None
+
+    async def discard_unfinished(self) -> None:
+        """Drop the work that `recover` has kept, since the next epoch does not continue it."""
+
+    def take_over(self, before: Trainer | None, t: int, unfinished: FlowPaths | None) -> None:
+        """Take the place of `before` from step `t` on, of which some peer may have `unfinished` work."""
 
 
 def _finish_update(block: Block, scale: float) -> None:

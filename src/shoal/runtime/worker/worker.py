@@ -38,22 +38,13 @@ from shoal.runtime.elastic.revising import first_revision
 from shoal.runtime.elastic.shards.supply import Supply
 from shoal.runtime.elastic.stages.layout import StageLayout
 from shoal.runtime.elastic.timing import StepBoundaries
-from shoal.runtime.experts.expert_replicas import ExpertReplicas
-from shoal.runtime.experts.expert_trainer import ExpertExecutor
-from shoal.runtime.flows.flow_trainer import FlowExecutor
 from shoal.runtime.hooks import own_float16, stage_float16
 from shoal.runtime.hooks.adaptive_codecs import CodecAdapter
 from shoal.runtime.hooks.codec_check import codec_check
-from shoal.runtime.hooks.common_count import CommonCountExecutor
-from shoal.runtime.hooks.drop_compute import DropCompute
 from shoal.runtime.hooks.federation import BatchLimit, Federation, refuse_unfederated_plan
-from shoal.runtime.hooks.gathering import GatheringExecutor
 from shoal.runtime.hooks.ledger import LedgerFiles
 from shoal.runtime.hooks.lora_phases import AlternatingFactors, phases_of
-from shoal.runtime.hooks.omnilearn import AdaptiveShares
 from shoal.runtime.hooks.task_batches import TaskBatches
-from shoal.runtime.hooks.transfer_order import with_transfer_order
-from shoal.runtime.hooks.windows import WindowedExecutor
 from shoal.runtime.loop.divergence import FAILED_ALONE, SoundnessWatch, return_text
 from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
@@ -239,7 +230,7 @@ async def _run(
             last_holder=last_holder,
             supply=None if shards is None else Supply(world, job, run_options, shards, monitor),
         )
-        replicas = ReplicaLayout if plan.experts is None else ExpertReplicas
+        replicas = ReplicaLayout if plan.experts is None else _from_system("expert-replicas")
         if script is not None:
             replicas = partial(ScriptLayout, script=script)
         layout = StageLayout(member) if is_pooled(job) else replicas(member)
@@ -279,15 +270,15 @@ def select_executor(
     if script is not None:
         executor_class = partial(ScriptExecutor, script=script)
     elif plan.flows:
-        executor_class = FlowExecutor
+        executor_class = _from_system("flow-trainer")
     elif plan.experts is not None:
-        executor_class = ExpertExecutor
+        executor_class = _from_system("expert-trainer")
     elif any(group_traits.windows for group_traits in traits):
-        executor_class = WindowedExecutor
+        executor_class = _from_system("windows")
     elif any(group_traits.gathers for group_traits in traits):
-        executor_class = GatheringExecutor
+        executor_class = _from_system("gathering")
     elif has_common_count(job, plan):
-        executor_class = CommonCountExecutor
+        executor_class = _from_system("common-count")
     elif float16 is not None and own_float16.suits(world, job, plan):
         executor_class = partial(own_float16.Float16Executor, state=float16)
     elif float16 is not None and world.open and stage_float16.suits(world, job, plan):
@@ -300,12 +291,21 @@ def select_executor(
         job,
         plan,
         step_hooks,
-        with_transfer_order,
+        _with_transfer_order,
         note=note,
         reference=reference,
         bend=bend(),
         returns=returns(),
     )
+
+
+def _from_system(name: str) -> Any:
+    """An executor, a hook, a layout or a view of the world that a published system adds to the worker."""
+    return registry.strategy(registry.WORKER_PARTS, name)
+
+
+def _with_transfer_order(world: World, job: Job, plan: Plan) -> World:
+    return world if job.plan.transfer_order is None else _from_system("transfer-order")(world, job, plan)
 
 
 def _step_hooks(trainer: Trainer, *, monitor: Monitor | None, scoring: Scoring | None) -> list[StepHook]:
@@ -322,9 +322,9 @@ def _step_hooks(trainer: Trainer, *, monitor: Monitor | None, scoring: Scoring |
     if job.compress.policy == "adaptive" and job.compress.every:
         hooks.append(CodecAdapter(trainer, job.compress.every))
     if job.batch.adapt_every:
-        hooks.append(AdaptiveShares(trainer, job.batch.adapt_every))
+        hooks.append(_from_system("omnilearn")(trainer, job.batch.adapt_every))
     if (limit := job.batch.drop_after) is not None:
-        hooks.append(DropCompute(trainer.pipeline.world, None if limit == "auto" else limit))
+        hooks.append(_from_system("drop-compute")(trainer.pipeline.world, None if limit == "auto" else limit))
     return hooks
 
 

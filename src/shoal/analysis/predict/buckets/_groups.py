@@ -8,8 +8,7 @@ from collections.abc import Hashable, Iterable, Sequence
 from shoal.analysis.predict.buckets._backtrack import State
 from shoal.core.plan import BlockSpec, Plan
 from shoal.core.state.layout import block_bytes, join_blocks
-from shoal.mixing.caramel import depth
-from shoal.planners._collectives import HANDLING_S
+from shoal.planners._collectives import HANDLING_S, best_piece_count
 from shoal.utils import registry
 
 
@@ -81,7 +80,7 @@ class Groups:
 
         def messages(block: BlockSpec) -> int:
             name = block.slices[0].name
-            pieces = depth(block_bytes(block), self._unit[name]) if name in self._unit else 1
+            pieces = best_piece_count(block_bytes(block), self._unit[name]) if name in self._unit else 1
             return 2 if name in self._near else pieces * (2 * len(block.owners or self._peers) - 2)
 
         return HANDLING_S * sum(map(messages, blocks))

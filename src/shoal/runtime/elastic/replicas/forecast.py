@@ -13,7 +13,7 @@ from shoal.runtime.elastic.replicas.choice import Choice
 from shoal.runtime.elastic.replicas.delays import with_delays
 from shoal.runtime.elastic.replicas.tuning import Tuner
 from shoal.runtime.elastic.reports import Compute
-from shoal.runtime.hooks.omnilearn import DEAD_BAND
+from shoal.runtime.step.batch_shares import DEAD_BAND
 
 STREAMING_SLACK = 3
 """The steps for which a spare of streamed deltas may compute. Evaluations and changes of members would wait for it."""

@@ -38,7 +38,6 @@ from shoal.runtime.elastic.replicas.tuning import Tuner, is_adaptive
 from shoal.runtime.elastic.reports import MemberReport, Reports, final_holders
 from shoal.runtime.elastic.timing import LONG_PASS_S
 from shoal.runtime.elastic.views import among, without_bypassed
-from shoal.runtime.hooks.omnilearn import by_speed
 from shoal.runtime.loop import attendance
 from shoal.runtime.loop.checkpointing import OnSaved, ReplicaSaver, Saver
 from shoal.runtime.loop.epoch import Epoch
@@ -48,6 +47,7 @@ from shoal.runtime.loop.replanning import remaining
 from shoal.runtime.loop.report_fields import EpochFields
 from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.stopping import Stopping
+from shoal.runtime.step.batch_shares import by_speed
 from shoal.runtime.step.handshake import refuse_mismatch
 from shoal.runtime.step.setup import Executor, Parts
 from shoal.utils import registry

@@ -12,7 +12,7 @@ from shoal.core.plan import Plan
 from shoal.core.world import Peer
 from shoal.mixing.group_links import Group, Network, Sizes
 from shoal.mixing.subsets import Shares, SubsetSearch
-from shoal.runtime.hooks.omnilearn import DEAD_BAND
+from shoal.runtime.step.batch_shares import DEAD_BAND
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -54,7 +54,6 @@ from shoal.runtime.elastic.stages.rules import (
 from shoal.runtime.elastic.stages.stage_speeds import StageTimes
 from shoal.runtime.elastic.stages.stage_weights import StageWeights
 from shoal.runtime.elastic.views import among, without_bypassed
-from shoal.runtime.flows.flow_trainer import continue_step, unfinished_paths
 from shoal.runtime.flows.stage_replicas import FlowPaths
 from shoal.runtime.loop.checkpointing import OnSaved, Saver
 from shoal.runtime.loop.epoch import Epoch
@@ -201,7 +200,7 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
             number=self._number,
             missing=self._weights.missing(),
             move_s=self._move_s,
-            ways=unfinished_paths(self._local.parts, self._history.done),
+            ways=None if self._local.parts is None else self._local.parts.trainer.unfinished(self._history.done),
             speeds={} if self._times is None else self._times.speeds,
         )
         progress = replace(
@@ -400,7 +399,10 @@ class StageLayout(ElasticLayout[StageState, StageAssignment]):
         if before is None:
             loaded = await world.run(partial(_load_part, executor), LOAD)
         parts = executor.assemble(before=before, preloaded=loaded)
-        await continue_step(before, parts, step, ways)
+        previous = None if before is None else before.trainer
+        if previous is not None and ways is None:
+            await previous.discard_unfinished()
+        parts.trainer.take_over(previous, step, ways)
         self._local.parts = parts
         if state is not None:
             links = machine.links

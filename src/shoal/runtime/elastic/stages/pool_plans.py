@@ -17,8 +17,8 @@ from shoal.job import Job
 from shoal.planners import planning
 from shoal.planners._problem import has_flag
 from shoal.planners._stage_memory import DEEP, EAGER, KEPT_SHARE
-from shoal.runtime.hooks.omnilearn import by_speed
 from shoal.runtime.loop.replanning import remaining
+from shoal.runtime.step.batch_shares import by_speed
 
 MICROS_PER_STAGE = 4
 """Micro-batches per stage that a pipeline aims for; its devices then idle for less than a fifth of a step."""

@@ -17,7 +17,7 @@ from shoal.core.world import Peer
 from shoal.runtime.elastic.speed import RECENT
 from shoal.runtime.elastic.stages.machines import PoolMachine
 from shoal.runtime.elastic.stages.placement import Placement
-from shoal.runtime.hooks.omnilearn import DEAD_BAND
+from shoal.runtime.step.batch_shares import DEAD_BAND
 
 ESTIMATE_ERROR = 1.6
 """Estimates within this factor of each other are taken to be of equal machines. Those of one core differ by as much
