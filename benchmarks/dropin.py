@@ -33,7 +33,7 @@ from torch import distributed, nn
 
 import shoal
 from shoal.runtime.worlds.rendezvous import keep_store
-from shoal.topology.alternating_exponential_ring import AlternatingExponentialRing
+from shoal.systems.promise_to_practice.alternating_exponential_ring import AlternatingExponentialRing
 
 WIDTH, LAYERS, BATCH = 512, 6, 64
 WARMUP, PAIRS, TURN = 2, 80, 6

@@ -41,8 +41,8 @@ from shoal.cluster import Cluster
 from shoal.core.graph import OpGraph
 from shoal.errors import UserError
 from shoal.planners import Draft, Estimator, Problem
-from shoal.planners._placing import Placing
-from shoal.planners._units import units
+from shoal.systems.dlplacer.placing import Placing
+from shoal.systems.shared.layer_units import units
 from shoal.utils import registry
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))

@@ -33,6 +33,7 @@ PACKAGES = (
     "optim",
     "planners",
     "runtime",
+    "systems",
     "tasks",
     "transport",
 )

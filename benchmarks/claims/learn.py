@@ -18,10 +18,10 @@ from rows import at_once
 from safetensors.torch import save_file
 from scipy.special import softmax
 
-from shoal.core.coflows import learned
-from shoal.planners import _tag_prior
-from shoal.planners._tag_prior import SearchGraph
-from shoal.planners.tag import Options, Tree
+from shoal.systems.coflow import learned
+from shoal.systems.tag import prior
+from shoal.systems.tag.prior import SearchGraph
+from shoal.systems.tag.tag import Options, Tree
 
 PROBLEMS = range(1000, 1240)
 VALIDATION_SHARE = 0.15
@@ -69,7 +69,7 @@ def tag() -> None:
     optimizer = torch.optim.AdamW([weight.requires_grad_() for weight in weights.values()], lr=1e-2, weight_decay=0.05)
 
     def loss(some: list[tuple[SearchGraph, torch.Tensor]]) -> torch.Tensor:
-        terms = [wanted @ _tag_prior.logits(graph, weights).log_softmax(0) for graph, wanted in some]
+        terms = [wanted @ prior.logits(graph, weights).log_softmax(0) for graph, wanted in some]
         return -torch.stack(terms).mean()
 
     lowest = math.inf
@@ -85,7 +85,7 @@ def tag() -> None:
         print(f"epoch {epoch + 1}: {found:.3f}", flush=True)
         if found < lowest:
             lowest = found
-            save_file({name: weight.detach().float() for name, weight in weights.items()}, _tag_prior.WEIGHTS)
+            save_file({name: weight.detach().float() for name, weight in weights.items()}, prior.WEIGHTS)
 
 
 def coflow() -> None:

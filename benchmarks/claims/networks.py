@@ -11,9 +11,9 @@ from problems import arriving_jobs, single_job
 from rows import Row, cluster_of, job_of
 
 from shoal import cluster as clusters
-from shoal.core.coflows import POLICIES
 from shoal.planners import planning
 from shoal.simulation.jobs import rehearse
+from shoal.systems.coflow.policies import POLICIES
 
 CASES = 100
 UNSEEN_GRAPHS = 2 * 10**6

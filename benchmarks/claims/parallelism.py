@@ -24,7 +24,7 @@ from rows import EXAMPLES, Row, at_once, hosts
 from stragglers import PAIR
 from verdicts import Figure
 
-from shoal.planners.tag import Options, Tree, explore
+from shoal.systems.tag.tag import Options, Tree, explore
 
 VGG = Row(mixing='name="all-reduce"', job=EXAMPLES / "vision" / "job.toml").having(
     'model={factory="workloads:VGG", loss="shoal.models.losses:classification"}',

@@ -11,9 +11,9 @@ from statistics import fmean
 
 from shoal import cluster as clusters
 from shoal.cluster import Cluster
-from shoal.core.coflows import Graph, Node, timeline
 from shoal.core.graph.opgraph import LinearMap, OpGraph
 from shoal.planners import Problem
+from shoal.systems.coflow.graph import Graph, Node, timeline
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "tests"))
 from planners.graphs import chain, random_chain, transformer, with_regions  # pyright: ignore[reportMissingImports]

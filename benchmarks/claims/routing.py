@@ -30,14 +30,14 @@ from shoal.core.world import Payload, Peer, Tag, Work, World
 from shoal.errors import PeerLost
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.flows.flow_log import StepLog
-from shoal.runtime.flows.flow_step import FlowStep
-from shoal.runtime.flows.flow_trainer import FlowTrainer
-from shoal.runtime.flows.stage_replicas import FlowPaths, crossing, pools
 from shoal.runtime.step.compute import micro_batches
+from shoal.runtime.step.stage_replicas import FlowPaths, crossing, pools
 from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.faults import Crash
 from shoal.simulation.virtual.simulation import Simulation
+from shoal.systems.gwtf.flow_log import StepLog
+from shoal.systems.gwtf.flow_step import FlowStep
+from shoal.systems.gwtf.flow_trainer import FlowTrainer
 
 PLACES = {
     "australia": (-33.9, 151.2),

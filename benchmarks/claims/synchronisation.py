@@ -25,7 +25,7 @@ from rows import SGD, Row, hosts, job_of, run
 from verdicts import Figure
 
 from shoal import compress
-from shoal.mixing.homomorphic import Options, SharedScale
+from shoal.systems.homomorphic.homomorphic import Options, SharedScale
 
 ALL_REDUCE = 'name="all-reduce"'
 DENSE = fashion(ALL_REDUCE, workers=1)

@@ -18,7 +18,7 @@ from shoal.job import Job, load, recipes
 from shoal.launcher.job_settings import all_overrides
 from shoal.planners import planning
 from shoal.planners.sync import optimizer_notes
-from shoal.runtime.hooks import drop_compute
+from shoal.systems.drop_compute import drop_compute
 from task_jobs import write_images
 
 Shoal = Callable[..., Ran]

@@ -20,7 +20,7 @@ __all__ = ["machines", "node_a", "started"]
 
 RECIPES = ["poseidon", "caramel", "hitopkcomm", "mzhybrid", "homomorphic", "coflow"]
 SIMULATED_JOINS = ("poseidon", "caramel")
-"""runtime/worker/test_traffic_systems.py has members join and fail under these."""
+"""systems/shared/test_traffic_systems.py has members join and fail under these."""
 PLANS = {
     "poseidon": ["plan.name=data-parallel", "data.sequence=4", "model.adapt.rank=32"],
     "caramel": ["plan.name=data-parallel", "optimizer.clip=1e9"],

@@ -15,15 +15,15 @@ from shoal.compress.fp16 import Fp16
 from shoal.compress.int4 import Int4
 from shoal.compress.int8 import Int8
 from shoal.compress.low_rank import LowRank
-from shoal.compress.ms_top_k import MsTopK
 from shoal.compress.none import Dense
 from shoal.compress.random_k import RandomK
 from shoal.compress.rotated import Rotated
 from shoal.compress.sign import Sign
 from shoal.compress.standardised import Standardised
 from shoal.compress.top_k import TopK
-from shoal.compress.top_signs import TopSigns
 from shoal.compress.zstd import Zstd
+from shoal.systems.hitopkcomm.ms_top_k import MsTopK
+from shoal.systems.sparse_loco.top_signs import TopSigns
 from shoal.utils import registry
 
 CLASSES: list[type[Codec]] = [

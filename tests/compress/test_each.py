@@ -14,8 +14,8 @@ from torch import Generator, Tensor
 from shoal.compress import parse
 from shoal.compress.random_k import draw
 from shoal.compress.top_k import TopK, largest
-from shoal.compress.top_signs import _from_12_bits as from_12_bits
-from shoal.compress.top_signs import _in_12_bits as in_12_bits
+from shoal.systems.sparse_loco.top_signs import _from_12_bits as from_12_bits
+from shoal.systems.sparse_loco.top_signs import _in_12_bits as in_12_bits
 
 WORD = (1 << 64) - 1
 CPU = torch.device("cpu")

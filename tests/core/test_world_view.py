@@ -14,11 +14,11 @@ from shoal.core.world_view import WorldView
 
 MEMBERS = [name for name in vars(World) if not name.startswith("_")]
 VIEWS = [
-    "shoal.mixing._islands:Islands",
+    "shoal.systems.hierarchical.islands:Islands",
     "shoal.runtime.elastic.replicas.pending_transfers:_PatientWorld",
     "shoal.runtime.elastic.shards.exchange:_Isolated",
     "shoal.runtime.elastic.views:_Among",
-    "shoal.runtime.hooks.transfer_order:OrderedWorld",
+    "shoal.systems.coflow.transfer_order:OrderedWorld",
 ]
 
 

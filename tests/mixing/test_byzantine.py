@@ -14,8 +14,10 @@ from torch import Tensor
 
 from mixing.harness import Array, D, Lying, Problem, Setting, train
 from shoal.core.world import Payload, Tag, World
-from shoal.mixing import diloco, local_sgd, sparse_loco
 from shoal.mixing._protocol import Context, Mixing
+from shoal.systems.diloco import diloco
+from shoal.systems.local_sgd import local_sgd
+from shoal.systems.sparse_loco import sparse_loco
 from soak import some
 
 pytestmark = pytest.mark.system
@@ -68,7 +70,7 @@ def left(mixing: Any, mean: str, lie: str, **options: Any) -> float:
     return float(np.linalg.norm(honest - GOAL) / np.linalg.norm(START - GOAL))
 
 
-@pytest.mark.quick_cases("shoal.mixing.local_sgd-options0-centred-clipping")
+@pytest.mark.quick_cases("shoal.systems.local_sgd.local_sgd-options0-centred-clipping")
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("mean", ["centred-clipping", "trimmed-mean/0.2"])
 @pytest.mark.parametrize(

@@ -21,7 +21,8 @@ from mixing.compressed import (
     weights_of_step,
 )
 from mixing.harness import Problem, Setting, adamw, train
-from shoal.mixing import _two_hops, all_reduce, deep_squeeze, gossip
+from shoal.mixing import _two_hops, all_reduce, gossip
+from shoal.systems.deep_squeeze import deep_squeeze
 
 pytestmark = pytest.mark.system
 

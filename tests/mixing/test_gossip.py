@@ -22,8 +22,8 @@ from shoal.errors import BadMessage, Diverged, UserError
 from shoal.mixing import Context
 from shoal.mixing.gossip import Gossip, Options
 from shoal.simulation.virtual.faults import Delay, Jitter
+from shoal.systems.fmmd.fmmd import design
 from shoal.topology import make, matrix, separate
-from shoal.topology.fmmd import design
 from shoal.utils.registry import NoOptions
 from soak import some
 

@@ -14,8 +14,11 @@ from mixing import oracles
 from mixing.compressed import assert_close
 from mixing.harness import Problem, Setting, Trained, lied_to, topology_of, train
 from shoal.core.world import Payload, Tag
-from shoal.mixing import ad_psgd, all_reduce, direct_all_reduce, gossip, local_sgd, sparse_loco
+from shoal.mixing import all_reduce, direct_all_reduce, gossip
 from shoal.mixing.gossip import Gossip
+from shoal.systems.ad_psgd import ad_psgd
+from shoal.systems.local_sgd import local_sgd
+from shoal.systems.sparse_loco import sparse_loco
 from shoal.topology import Topology
 from shoal.utils.units import WrongValueError
 

@@ -18,9 +18,14 @@ from mixing.compressed import assert_same_if_cut
 from mixing.harness import Array, Problem, Setting, adamw, owners_of, topology_of, train
 from mixing.test_gossip import TOPOLOGIES, Custom, assert_close, assert_same_bits, doubly_stochastic
 from mixing.test_timing import spans, time_only
-from shoal.mixing import diloco, dmsgd, fit, gossip, local_sgd, oldsgd, stochastic_gradient_push
+from shoal.mixing import fit, gossip
 from shoal.mixing.all_reduce import AllReduce
 from shoal.simulation.virtual.faults import Delay, Jitter
+from shoal.systems.diloco import diloco
+from shoal.systems.dmsgd import dmsgd
+from shoal.systems.local_sgd import local_sgd
+from shoal.systems.oldsgd import oldsgd
+from shoal.systems.sgp import stochastic_gradient_push
 from shoal.topology import matrix
 from shoal.utils.registry import NoOptions
 

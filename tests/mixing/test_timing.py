@@ -16,11 +16,11 @@ from shoal.core.state import Block, Gate
 from shoal.core.world import Work, World
 from shoal.mixing import Context, Mixing, Traits, traits_of
 from shoal.mixing.all_reduce import AllReduce
-from shoal.mixing.dposg import DPOSG
 from shoal.mixing.gossip import Gossip
-from shoal.mixing.hierarchical import Hierarchical, Options
 from shoal.mixing.none import Alone
 from shoal.simulation.virtual.simulation import Simulation
+from shoal.systems.dposg.dposg import DPOSG
+from shoal.systems.hierarchical.hierarchical import Hierarchical, Options
 from shoal.utils.registry import entries, load
 
 pytestmark = pytest.mark.system

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from planners.graphs import chain, cluster
-from planners.test_hexiscale import boxes, problem
 from shoal.errors import UserError
 from shoal.planners import Estimator, Problem, tried
 from shoal.planners.auto import auto
 from shoal.utils import registry
 from shoal.utils.registry import NoOptions
+from systems.hexiscale.test_hexiscale import boxes, problem
 
 pytestmark = pytest.mark.system
 

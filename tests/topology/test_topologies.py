@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import reference
+from shoal.systems.promise_to_practice.alternating_exponential_ring import AlternatingExponentialRing
 from shoal.topology import Topology, check, matrix, spectral
-from shoal.topology.alternating_exponential_ring import AlternatingExponentialRing
 from shoal.topology.complete import Complete
 from shoal.topology.one_peer_exponential import OnePeerExponential
 from shoal.topology.ring import Ring

@@ -2,7 +2,7 @@
 
 Within an island, torch's collectives average gradients. Between islands, each process synchronises with the processes
 of the same local rank, and only the part it *carries*: its shards, or its share of the buckets. One model per island
-thus crosses the slow links, spread over all its processes, as in `shoal.mixing.hierarchical`.
+thus crosses the slow links, spread over all its processes, as in `shoal.systems.hierarchical.hierarchical`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The small GPT with a mixture-of-experts layer in place of each feed-forward network.
 
 It trains like any other model. With ``plan.name = "experts"`` its experts are distributed over machines
-(`shoal.runtime.experts`).
+(`shoal.systems.learning_at_home`).
 """
 
 from __future__ import annotations

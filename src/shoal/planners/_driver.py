@@ -2,7 +2,7 @@
 
 A planner generates starting candidates in a `Space`. `best_plan` ranks them by the cost model, refines the best few by
 local search, has the caller's `score` choose among the finalists, and validates the winner. There are two spaces:
-pipeline replicas (`shoal.planners._search`) and pools of devices (`shoal.planners._pooled`).
+pipeline replicas (`shoal.planners._search`) and pools of devices (`shoal.systems.shared.pooled_stages`).
 """
 
 from __future__ import annotations

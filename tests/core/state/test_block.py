@@ -19,7 +19,7 @@ from shoal.core.state import Block, Watch, make_blocks
 from shoal.core.state.layout import Layout
 from shoal.core.world import Owners
 from shoal.errors import Race, UserError
-from shoal.optim.accum_adamw import AccumAdamW
+from shoal.systems.promise_to_practice.accum_adamw import AccumAdamW
 
 BUCKETS = [1, 300, 1 << 20]
 

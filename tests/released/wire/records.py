@@ -37,7 +37,7 @@ RECORDS = {
     "pool's request for state": "runtime.elastic.stages.resharding:_StateRequest",
     "pool's stored checkpoint": "runtime.elastic.stages.replication:_Stored",
     "checkpoint's shard": "core.state.checkpoint:ShardInfo",
-    "experts' inventory": "runtime.experts.placement:Inventory",
+    "experts' inventory": "systems.learning_at_home.placement:Inventory",
     "chat's request": "runtime.loop.chat:ChatRequest",
     "chat's reply": "runtime.loop.chat:Reply",
     "chat's round": "runtime.loop.chat:_Round",

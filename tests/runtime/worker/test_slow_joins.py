@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 
-from runtime.worker import test_elastic_experts as experts
 from runtime.worker import test_elastic_run as replicas
 from runtime.worker.allocations import Allocations, watched
 from runtime.worker.networks import bigram
@@ -32,6 +31,7 @@ from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Partition, Strain
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.world import VirtualWorld
+from systems.learning_at_home import test_elastic_experts as experts
 
 pytestmark = pytest.mark.system
 

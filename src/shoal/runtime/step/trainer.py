@@ -29,13 +29,13 @@ from shoal.mixing.group_rule import (
     vector_lr_factor,
 )
 from shoal.optim import LearningRate
-from shoal.runtime.flows.stage_replicas import FlowPaths
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.division import divide
 from shoal.runtime.step.evaluate import OnBatch, batches, held_out_loss
 from shoal.runtime.step.hosted_state import HostedState
 from shoal.runtime.step.meter import Tally
 from shoal.runtime.step.pipeline import Pipeline
+from shoal.runtime.step.stage_replicas import FlowPaths
 from shoal.runtime.step.step import Computation, Ready, Step
 from shoal.utils.tensors import fill
 

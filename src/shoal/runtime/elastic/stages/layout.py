@@ -54,7 +54,6 @@ from shoal.runtime.elastic.stages.rules import (
 from shoal.runtime.elastic.stages.stage_speeds import StageTimes
 from shoal.runtime.elastic.stages.stage_weights import StageWeights
 from shoal.runtime.elastic.views import among, without_bypassed
-from shoal.runtime.flows.stage_replicas import FlowPaths
 from shoal.runtime.loop.checkpointing import OnSaved, Saver
 from shoal.runtime.loop.epoch import Epoch
 from shoal.runtime.loop.log_exchange import receive_logs
@@ -65,6 +64,7 @@ from shoal.runtime.loop.resume_checks import manifest_meta
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.handshake import agree, brief, refuse_mismatch
 from shoal.runtime.step.setup import Executor, ModelPart, Parts, hello
+from shoal.runtime.step.stage_replicas import FlowPaths
 from shoal.runtime.step.state_transfer import ProgressText
 
 LOADED = "loaded"

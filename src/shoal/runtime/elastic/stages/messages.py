@@ -9,7 +9,7 @@ from shoal.core.world import Peer
 from shoal.runtime.elastic.reports import Reports
 from shoal.runtime.elastic.stages.machines import PoolMachine
 from shoal.runtime.elastic.stages.resharding import Held, ShardedState
-from shoal.runtime.flows.stage_replicas import FlowPaths
+from shoal.runtime.step.stage_replicas import FlowPaths
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

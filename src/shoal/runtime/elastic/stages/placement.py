@@ -24,7 +24,7 @@ from shoal.runtime.elastic.lapses import Intervals, lapses_per_s
 from shoal.runtime.elastic.stages.machines import PoolMachine, cluster_of
 from shoal.runtime.elastic.stages.pool_plans import planned, recut, step_s
 from shoal.runtime.elastic.stages.repricing import changed_links, reassigned, relinked, speeds_differ
-from shoal.runtime.flows.stage_replicas import pools, reformed
+from shoal.runtime.step.stage_replicas import pools, reformed
 from shoal.utils.files import write_whole
 from shoal.utils.text import size
 

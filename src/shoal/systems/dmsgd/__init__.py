@@ -1,0 +1,1 @@
+"""DMSGD (ICASSP 2021): gossip with momentum that neighbours share. Plain gossip is `shoal.mixing.gossip`."""

@@ -1,0 +1,2 @@
+"""FedFNN (2023): federated rounds that predict the updates of absent members. The rounds themselves are those of
+`shoal.mixing.federated`."""
