@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from shoal.utils.heap import build_data_bytes
+from shoal.devices.heap import build_data_bytes
 
 INTERVAL_S = 0.02
 """Sampling interval. `Process.resident` is exact; the other peaks can miss a shorter spike."""

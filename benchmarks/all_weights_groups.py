@@ -38,7 +38,7 @@ from worth import MODEL, as_flags, shoal
 from shoal.analysis.predict.pretraining import Predicted, pretraining_worth
 from shoal.cluster.cards import named_card
 from shoal.core import resolution
-from shoal.runtime.preparation.pretraining.dial import Dial
+from shoal.preparation.pretraining.dial import Dial
 
 FASTER = 25
 LARGE_MODEL = 560e6

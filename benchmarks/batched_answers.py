@@ -34,11 +34,11 @@ import torch
 import transformers
 
 from shoal.data.turns import USER, Turn
+from shoal.export.export import newest
 from shoal.inference.answering import prompting_of
 from shoal.inference.local_model import LocalModel
-from shoal.models.decoding import BATCH, Prompt
-from shoal.runtime.export.export import newest
-from shoal.runtime.preparation.prepare import read
+from shoal.models.generation.decoding import BATCH, Prompt
+from shoal.preparation.prepare import read
 from shoal.runtime.worker import RunFolder
 from shoal.utils.text import aligned
 

@@ -46,13 +46,13 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.core.world import World
 from shoal.planners import planning
-from shoal.runtime.processes.logs import read_events, read_spans
-from shoal.runtime.roster.credentials import NetworkFolder
+from shoal.processes.logs import read_events, read_spans
+from shoal.roster.credentials import NetworkFolder
 from shoal.runtime.worker import Outcome, work
-from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Jitter
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.trace import Event, Span
+from shoal.worlds.settings import WorldSettings
 
 HERE = Path(__file__).parent
 sys.path.append(str(HERE.parent / "tests"))

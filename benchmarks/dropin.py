@@ -32,8 +32,8 @@ import torch
 from torch import distributed, nn
 
 import shoal
-from shoal.runtime.worlds.rendezvous import keep_store
 from shoal.systems.promise_to_practice.alternating_exponential_ring import AlternatingExponentialRing
+from shoal.worlds.rendezvous import keep_store
 
 WIDTH, LAYERS, BATCH = 512, 6, 64
 WARMUP, PAIRS, TURN = 2, 80, 6

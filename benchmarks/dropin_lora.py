@@ -29,7 +29,7 @@ import transformers
 from trl import SFTConfig, SFTTrainer  # type: ignore[import-not-found]  # not a dependency
 
 from shoal.integrations.hugging_face import decentralized
-from shoal.runtime.worlds.rendezvous import keep_store
+from shoal.worlds.rendezvous import keep_store
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 WORKERS, LENGTH = 2, 32

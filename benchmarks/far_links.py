@@ -51,7 +51,7 @@ from shoal import job as jobs
 from shoal.core import costs, loading
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.processes.logs import last_session, read_events
+from shoal.processes.logs import last_session, read_events
 from shoal.simulation import lab as labs
 from shoal.simulation.jobs import rehearse
 

@@ -14,8 +14,8 @@ With `--published`, distilgpt2 takes the miniature's place and learns the 2,048 
 default learning rate, and the machine that trains alone has its best one.
 
 The *cost* of a group is the factor by which one machine would need fewer steps for the same loss, as in `worth.py`.
-Its worth is its speed-up over the first card, divided by that. `shoal.mixing.loss_costs` follows these costs; other
-lengths and periods are measured with `--records` and `--set mixing.period=N`.
+Its worth is its speed-up over the first card, divided by that. `shoal.mixing.pricing.loss_costs` follows these costs;
+other lengths and periods are measured with `--records` and `--set mixing.period=N`.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from worth import MODEL, as_flags, shoal
 
 from shoal.analysis.predict.worth import replica_decisions
 from shoal.core import loading, resolution
-from shoal.runtime.preparation.arrangement import Arranger
-from shoal.runtime.preparation.prepare import load
+from shoal.preparation.arrangement import Arranger
+from shoal.preparation.prepare import load
 
 EIGHT_RECORDS_S = {"t4": 7.7, "3060": 5.4, "3090": 1.9, "4090": 0.83}
 LEAST_PASS = "200 ms"

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal import cluster as clusters
-from shoal.runtime.processes.logs import read_events
+from shoal.processes.logs import read_events
 from shoal.simulation import lab as labs
 from shoal.simulation.lab import Lab
 

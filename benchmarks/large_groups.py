@@ -32,8 +32,8 @@ from statistics import median
 
 sys.path.append(str(Path(__file__).parents[1] / "tests"))
 
-from runtime.elastic import crowds  # pyright: ignore[reportMissingImports]
-from runtime.elastic.crowds import Crowd, Measured, measure  # pyright: ignore[reportMissingImports]
+from elastic import crowds  # pyright: ignore[reportMissingImports]
+from elastic.crowds import Crowd, Measured, measure  # pyright: ignore[reportMissingImports]
 
 CASES = ("sizes", "arrival", "slow", "churn", "stalls")
 SIZES = (2, 4, 8, 16, 32, 64)

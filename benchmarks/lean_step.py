@@ -49,7 +49,7 @@ def main() -> None:
 
     from huggingface_hub import snapshot_download
 
-    from shoal.utils.devices import cpu_has_bfloat16
+    from shoal.devices.hardware import cpu_has_bfloat16
 
     folder = snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors", "*.txt"], ignore_patterns=["*/*"])
     sides = ["peft", "shoal", *["trl"] * (importlib.util.find_spec("trl") is not None)]

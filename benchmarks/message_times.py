@@ -18,8 +18,8 @@ from typing import Any
 import torch
 
 from shoal.core.world import Tag, World, dense
-from shoal.runtime.worlds.process import run_process
-from shoal.runtime.worlds.rendezvous import Coordinator, keep_store
+from shoal.worlds.process import run_process
+from shoal.worlds.rendezvous import Coordinator, keep_store
 
 NAMES = ("a", "b")
 BIG = 1_000_000  # float32: 4 MB

@@ -35,12 +35,12 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.core.plan import Plan
 from shoal.core.world import World
+from shoal.devices.heap import build_data_bytes
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.worker.worker import assemble
-from shoal.runtime.worlds.process import run_process
-from shoal.utils.heap import build_data_bytes
 from shoal.utils.trace import Span, Trace
+from shoal.worlds.process import run_process
 
 JOB = """
 model.args = { layers = 9, width = 256, heads = 4 }
@@ -70,7 +70,7 @@ SMALL = {
 """Settings that keep few activations on the device."""
 
 processes = multiprocessing.get_context("forkserver")
-processes.set_forkserver_preload(["torch._dynamo", "shoal.runtime.worker", "shoal.runtime.worlds.process"])
+processes.set_forkserver_preload(["torch._dynamo", "shoal.runtime.worker", "shoal.worlds.process"])
 
 
 def planned(folder: str, settings: Sequence[str], micro: int) -> tuple[Job, str]:

@@ -41,8 +41,8 @@ from shoal.core.world import World
 from shoal.models.gpt import Block, rotations
 from shoal.planners import planning
 from shoal.runtime.worker.worker import assemble
-from shoal.runtime.worlds.process import run_process
-from shoal.runtime.worlds.rendezvous import Coordinator, keep_store
+from shoal.worlds.process import run_process
+from shoal.worlds.rendezvous import Coordinator, keep_store
 
 WIDTH, HEADS, LAYERS, VOCAB, SEQUENCE = 256, 4, 4, 256, 64
 BATCH, MICRO, PAIRS, WARMUP = 16, 4, 100, 3

@@ -18,7 +18,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).parents[1] / "tests"))
 import friends  # pyright: ignore[reportMissingImports]
-from shoal.utils.heap import build_data_bytes
+from shoal.devices.heap import build_data_bytes
 
 JOB = """
 name = "pooled"

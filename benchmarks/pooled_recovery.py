@@ -24,8 +24,8 @@ import time
 from itertools import pairwise
 from pathlib import Path
 
-from shoal.runtime.elastic.stages.checkpoint_timer import REPLICATE_S, REPLICATION_SHARE
-from shoal.utils.heap import build_bytes
+from shoal.devices.heap import build_bytes
+from shoal.elastic.stages.checkpoint_timer import REPLICATE_S, REPLICATION_SHARE
 
 sys.path.append(str(Path(__file__).parents[1] / "tests"))
 import friends  # pyright: ignore[reportMissingImports]

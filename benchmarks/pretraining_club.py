@@ -37,16 +37,15 @@ from shoal.cluster.cards import device_names, named_card
 from shoal.core import resolution
 from shoal.core.world import Peer, Work, World
 from shoal.data.shards import Index
+from shoal.elastic.replicas.member_state import MemberState
+from shoal.elastic.replicas.rules import ReplicaRules
+from shoal.elastic.reports import Compute, MemberLinks, MemberReport
 from shoal.job import Job
-from shoal.runtime.elastic.replicas.member_state import MemberState
-from shoal.runtime.elastic.replicas.rules import ReplicaRules
-from shoal.runtime.elastic.reports import Compute, MemberLinks, MemberReport
-from shoal.runtime.preparation.arrangement import Arrangement
-from shoal.runtime.preparation.choices.draft import Draft
-from shoal.runtime.preparation.pretraining import scaling
-from shoal.runtime.preparation.pretraining.settings import recipe_for, stand_in
+from shoal.preparation.arrangement import Arrangement
+from shoal.preparation.choices.draft import Draft
+from shoal.preparation.pretraining import scaling
+from shoal.preparation.pretraining.settings import recipe_for, stand_in
 from shoal.runtime.worker import Report, work
-from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.faults import Arrive
 from shoal.simulation.virtual.shard_cache import VirtualShardCache
 from shoal.simulation.virtual.simulation import Simulation
@@ -54,6 +53,7 @@ from shoal.simulation.virtual.speed import Seconds
 from shoal.simulation.virtual.wire import Wire
 from shoal.utils.files import Source
 from shoal.utils.text import clock, size
+from shoal.worlds.settings import WorldSettings
 
 PARAMETERS = 560e6
 UPLINK_BYTES_PER_S = 2.5e6

@@ -26,14 +26,14 @@ from torch.nn import functional as F
 
 from shoal.cluster import local
 from shoal.core.world import World
+from shoal.devices import heap
+from shoal.devices.hardware import cpu_has_bfloat16
 from shoal.job import Job
 from shoal.job.model import PRETRAINING
 from shoal.models.pretraining import lfm2
 from shoal.planners import planning
 from shoal.runtime.worker.worker import assemble
-from shoal.runtime.worlds.process import run_process
-from shoal.utils import heap
-from shoal.utils.devices import cpu_has_bfloat16
+from shoal.worlds.process import run_process
 
 TOKENS = 3072
 SHAPES = ((3, 96, 1024, 128), (4, 192, 2048, 256))

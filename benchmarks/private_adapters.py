@@ -21,7 +21,7 @@ from pathlib import Path
 from pydoc_data.topics import topics
 
 from shoal.errors import Notice
-from shoal.runtime.preparation.prepare import prepare
+from shoal.preparation.prepare import prepare
 from shoal.runtime.worker import Report
 from shoal.simulation.jobs import rehearse
 

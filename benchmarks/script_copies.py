@@ -26,10 +26,10 @@ from torch import nn
 
 from shoal.api.sharing.orders import OrderFollower
 from shoal.api.sharing.weights import TrainableWeights
-from shoal.mixing._delta_owners import piece_of
-from shoal.mixing.agreed import OVERLAP
-from shoal.runtime.scripts import channel
-from shoal.runtime.scripts.messages import Answer, Order
+from shoal.mixing.deltas.agreed import OVERLAP
+from shoal.mixing.deltas.owners import piece_of
+from shoal.shared_scripts import channel
+from shoal.shared_scripts.messages import Answer, Order
 
 LAYERS = 36
 RANK = 16

@@ -34,8 +34,8 @@ from shoal.cli.main import main as shoal_here
 from shoal.core import loading
 from shoal.core.durations import seconds_of
 from shoal.core.graph.loss import total_and_weight
-from shoal.planners._profile import read as read_profile
-from shoal.runtime.processes.logs import last_session, read_events
+from shoal.planners.costs.profile import read as read_profile
+from shoal.processes.logs import last_session, read_events
 
 STEPS, WARMUP = 11, 3
 VOID = 0.02
@@ -106,7 +106,7 @@ SHAPES = [
 """Models, lengths of sequences, and samples of a micro-batch."""
 CLOCK = """
 import os, time, timeit
-from shoal.runtime.processes import logs
+from shoal.processes import logs
 from shoal.utils.trace import Span, Trace
 
 write, spent, first, known = logs.write_spans, [], [], [0]

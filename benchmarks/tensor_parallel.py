@@ -42,10 +42,10 @@ from shoal.core.world import World
 from shoal.data import step_samples
 from shoal.planners import planning
 from shoal.runtime.worker.worker import assemble
-from shoal.runtime.worlds.fast_links import Site
-from shoal.runtime.worlds.process import run_process
-from shoal.runtime.worlds.rendezvous import Coordinator, keep_store
 from shoal.transport.engines import TCPStore
+from shoal.worlds.fast_links import Site
+from shoal.worlds.process import run_process
+from shoal.worlds.rendezvous import Coordinator, keep_store
 
 WIDTH, HEAD, HIDDEN, LAYERS, VOCAB, SEQUENCE = 384, 48, 1024, 4, 256, 128
 BATCH, RATE, WARMUP = 8, 1e-4, 2

@@ -19,7 +19,7 @@ from typing import Any
 from shoal import cluster as clusters
 from shoal.job.job import from_source
 from shoal.planners import planning
-from shoal.runtime.preparation.defaults import open_defaults
+from shoal.preparation.defaults import open_defaults
 from shoal.runtime.worker import Report
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.speed import Seconds

@@ -19,9 +19,9 @@ import torch
 
 from shoal import cluster as clusters
 from shoal.core.world import Tag, World
-from shoal.runtime.worlds.process import run_process
-from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.simulation import lab as labs
+from shoal.worlds.process import run_process
+from shoal.worlds.rendezvous import Coordinator
 
 CLUSTER = clusters.parse("""
 defaults.within_island = { latency = "1 ms", bandwidth = "500 Mbps" }

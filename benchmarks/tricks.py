@@ -7,8 +7,8 @@ not shown, fills the caches. The last line times iroh's copy of a message, and o
 
 Results, measured once on two EPYC cores, whose times vary by a tenth:
 
-* Tuning malloc (`utils/malloc.py`, `utils/heap.py`): a peak of 1.13 GB instead of 1.22 GB.
-* Forking workers after the imports (`runtime/processes/forkserver.py`): 9.1 s to start and exit instead of 12.1 s.
+* Tuning malloc (`devices/malloc.py`, `devices/heap.py`): a peak of 1.13 GB instead of 1.22 GB.
+* Forking workers after the imports (`processes/forkserver.py`): 9.1 s to start and exit instead of 12.1 s.
 * Replacing "sdpa" (`models/lean/attention.py`): 1.13 GB instead of 1.16 GB, and no time on these short records.
 * Copying with `memmove` (`transport/peering/engine.py`): a copy is 156 times as fast.
 """
@@ -47,9 +47,7 @@ ForkServer.begin = begin_without
 
 
 def measure(prelude: str, steps: int) -> str:
-    program = (
-        f"from shoal.runtime.processes.forkserver import ForkServer\n{prelude}\nfrom shoal.__main__ import run; run()"
-    )
+    program = f"from shoal.processes.forkserver import ForkServer\n{prelude}\nfrom shoal.__main__ import run; run()"
     options = [f"--steps={steps}", "--json", *(f"--set={setting}" for setting in SETTINGS)]
     command = [sys.executable, "-c", program, "finetune", MODEL, str(DATA), *options]
     with tempfile.TemporaryDirectory() as folder:

@@ -46,10 +46,10 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.core import loading
 from shoal.data.order import samples_of
+from shoal.devices.hardware import cpu_has_bfloat16
 from shoal.job import Job, published
-from shoal.runtime.processes.logs import read_events
+from shoal.processes.logs import read_events
 from shoal.simulation import lab as labs
-from shoal.utils.devices import cpu_has_bfloat16
 
 JOB = """
 model = {{ pretrained = "{model}" }}

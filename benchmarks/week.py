@@ -57,18 +57,18 @@ from shoal.core import resolution
 from shoal.core.plan import BlockSpec, ParamSlice, Plan
 from shoal.core.streaming import offloading_devices
 from shoal.errors import Notice
+from shoal.preparation.choices.draft import Draft
+from shoal.preparation.pretraining import dial, scaling
+from shoal.preparation.pretraining.settings import recipe_for, stand_in
 from shoal.runtime.loop.settings import Timed
-from shoal.runtime.preparation.choices.draft import Draft
-from shoal.runtime.preparation.pretraining import dial, scaling
-from shoal.runtime.preparation.pretraining.settings import recipe_for, stand_in
 from shoal.utils.files import Source
 from shoal.utils.text import clock
 
 sys.path.append(str(Path(__file__).parents[1] / "tests"))
 
-from runtime.elastic.weeks.accounts import Note, Use, computing_share  # pyright: ignore[reportMissingImports]
-from runtime.elastic.weeks.playing import Club, Played, play  # pyright: ignore[reportMissingImports]
-from runtime.elastic.weeks.visits import DAY_S, HOUR_S, attended_s, evenings  # pyright: ignore[reportMissingImports]
+from elastic.weeks.accounts import Note, Use, computing_share  # pyright: ignore[reportMissingImports]
+from elastic.weeks.playing import Club, Played, play  # pyright: ignore[reportMissingImports]
+from elastic.weeks.visits import DAY_S, HOUR_S, attended_s, evenings  # pyright: ignore[reportMissingImports]
 
 PARAMETERS = 560e6
 CORPUS_TOKENS = 100e9

@@ -42,8 +42,8 @@ from typing import Any
 import _cores
 
 from shoal import cluster as clusters
+from shoal.devices.heap import build_bytes
 from shoal.simulation import lab as labs
-from shoal.utils.heap import build_bytes
 
 CLUSTER = """
 defaults.within_island = {{ latency = "{latency}", bandwidth = "{link}" }}

@@ -12,8 +12,9 @@ loss than one machine's would need this many times its steps:
 
     cost = 2 ** ((loss - loss alone) / (loss after half of the steps - loss alone)), and at least 1
 
-1. Each method trains the model once, which gives its cost. `shoal.mixing.loss_costs` has those that a run assumes.
-2. For each device and uplink, a timing simulation lets the run choose its methods. Its worth is its speed-up, divided
+1. Each method trains the model once, which gives its cost. `shoal.mixing.pricing.loss_costs` has those that a run
+assumes. 2. For each device and uplink, a timing simulation lets the run choose its methods. Its worth is its speed-up,
+divided
    by their cost. That of a period is interpolated between those that were trained. That of inexact gradients is the
    tuner's, from other benchmarks. Timing simulations have no evaluations, which members share without traffic.
 3. The same, with a link that becomes fifty times slower. The result is the worst of several moments for that. A step
@@ -55,10 +56,10 @@ from shoal.core import loading, resolution
 from shoal.core.world import Work
 from shoal.data.tokenizer import save_bytes
 from shoal.job import Job
-from shoal.mixing.loss_costs import gradient_steps
-from shoal.runtime.preparation import finetuning
-from shoal.runtime.preparation.defaults import BUCKETS
-from shoal.runtime.preparation.prepare import Prepared, prepare
+from shoal.mixing.pricing.loss_costs import gradient_steps
+from shoal.preparation import finetuning
+from shoal.preparation.defaults import BUCKETS
+from shoal.preparation.prepare import Prepared, prepare
 from shoal.simulation.jobs.simulate import Rehearsal, rehearse
 from shoal.simulation.virtual.faults import Strain
 from shoal.simulation.virtual.speed import Seconds

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from lobbies import CHARTER, Run
-from shoal.runtime.members.status import StatusLobby
-from shoal.runtime.members.totals_exchange import TotalsExchange
-from shoal.runtime.roster.credentials import NetworkFolder
-from shoal.runtime.roster.totals import WorkerRecord
+from shoal.club.status import StatusLobby
+from shoal.club.totals_exchange import TotalsExchange
+from shoal.roster.credentials import NetworkFolder
+from shoal.roster.totals import WorkerRecord
 from shoal.transport.peering._protocol import Traffic
 from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.keys import key_part, peer_name, public_key

@@ -21,8 +21,8 @@ import torch
 from hypothesis import settings
 
 from shoal.compress import _fused
-from shoal.runtime.worlds.process_addresses import ask_again_soon
-from shoal.utils.hub_requests import LONGEST_TIMEOUT_S
+from shoal.hub.hub_requests import LONGEST_TIMEOUT_S
+from shoal.worlds.process_addresses import ask_again_soon
 
 ask_again_soon()
 logging.getLogger().addHandler(logging.NullHandler())  # libraries do not log into a command's captured errors

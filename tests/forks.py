@@ -26,8 +26,8 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from unittest import mock
 
-from shoal.runtime.processes import forkserver
-from shoal.runtime.processes.forkserver import ForkServer
+from shoal.processes import forkserver
+from shoal.processes.forkserver import ForkServer
 from shoal.utils import prctl
 from shoal.utils.imports import run_module
 from shoal.utils.signals import FROM_SYSTEM
@@ -38,8 +38,8 @@ READY = [
     "torch",
     "torch._dynamo",
     "torch.export._trace",
-    "shoal.dropin",
-    "shoal.runtime.worlds.process",
+    "shoal.wrapper",
+    "shoal.worlds.process",
     "shoal.launcher.internal.fixed",
     __name__,
 ]

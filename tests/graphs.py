@@ -16,17 +16,28 @@ import torch
 from shoal.core import loading
 from shoal.core.graph import choice, fake_tensors
 from shoal.core.graph.modules import eager
+from shoal.devices import kernels
 from shoal.errors import Notice
-from shoal.utils import kernels, placeholders
+from shoal.tensors import placeholders
 
 UNRELATED = (
     "shoal.cli",
     "shoal.api",
     "shoal.launcher",
     "shoal.utils.waiting",
+    "shoal.club",
+    "shoal.elastic",
+    "shoal.evaluation",
+    "shoal.export",
+    "shoal.preparation",
+    "shoal.processes",
+    "shoal.roster",
     "shoal.runtime",
+    "shoal.shared_scripts",
+    "shoal.systems",
+    "shoal.worlds",
     "shoal.inference",
-    "shoal.utils.heap",
+    "shoal.devices.heap",
     "shoal.utils.signals",
     "shoal.compress",
     "shoal.mixing",

@@ -110,14 +110,14 @@ def hurry(monkeypatch: pytest.MonkeyPatch, *, timeout_s: float = 60.0, patience_
     sleep = time.sleep
     monkeypatch.setattr(time, "sleep", lambda duration_s: sleep(duration_s / 10_000))
     for name in ("RETRY_S", "LONGEST_RETRY_S"):
-        monkeypatch.setattr(f"shoal.utils.hub_requests.{name}", 0.005)
+        monkeypatch.setattr(f"shoal.hub.hub_requests.{name}", 0.005)
     for name in ("OUTAGE_S", "FIRST_CONTACT_S", "RATE_LIMIT_S"):
-        monkeypatch.setattr(f"shoal.utils.hub_requests.{name}", patience_s)
+        monkeypatch.setattr(f"shoal.hub.hub_requests.{name}", patience_s)
     for name in ("utils.hub_requests.ANSWER_S", "utils.hub_requests.SILENCE_S", "data.hub_datasets.source.ANSWER_S"):
         monkeypatch.setattr(f"shoal.{name}", timeout_s)
     for name in ("ETAG", "DOWNLOAD"):
         monkeypatch.setattr(f"huggingface_hub.constants.HF_HUB_{name}_TIMEOUT", timeout_s)
-    monkeypatch.setattr("shoal.utils.hub_requests._hooks._announced_at", -float("inf"))
+    monkeypatch.setattr("shoal.hub.hub_requests._hooks._announced_at", -float("inf"))
 
 
 @contextmanager

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 
 from shoal.launcher import child, lent_run
-from shoal.runtime.processes import forkserver
+from shoal.processes import forkserver
 from shoal.utils.imports import module_command
 from shoal.utils.signals import FROM_SYSTEM
 

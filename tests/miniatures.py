@@ -8,7 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.models import hugging_face, lora
+from shoal.models import hugging_face
+from shoal.models.adapters import lora
 from shoal.models.losses import IGNORE, next_token
 
 VOCAB = 150

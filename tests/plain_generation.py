@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import nn
 
-from shoal.models.generate import evaluating
+from shoal.models.generation.generate import evaluating
 from shoal.models.losses import logits_of
 
 

@@ -17,25 +17,34 @@ import shortcuts
 from shoal.cli.main import app
 from shoal.core.checks import verdicts
 from shoal.errors import UserError
-from shoal.runtime.preparation import resources
-from shoal.runtime.processes import preloading
+from shoal.preparation import resources
+from shoal.processes import preloading
 from shoal.utils import registry
 
 PACKAGES = (
     "analysis",
     "cli",
     "launcher",
+    "club",
     "core",
     "data",
+    "elastic",
+    "evaluation",
+    "export",
     "memory",
     "mixing",
     "models",
     "optim",
     "planners",
+    "preparation",
+    "processes",
+    "roster",
     "runtime",
+    "shared_scripts",
     "systems",
     "tasks",
     "transport",
+    "worlds",
 )
 LIBRARIES = (
     "torch._dynamo",

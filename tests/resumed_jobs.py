@@ -12,8 +12,8 @@ from shoal.job.given import Given, typed_in, updated
 from shoal.job.job import from_source
 from shoal.launcher.internal.requests import repeated
 from shoal.launcher.spec import Elastic, FinetuneSource, LaunchSpec, Local
-from shoal.runtime.preparation import finetuning
-from shoal.runtime.preparation.stored_runs import Request
+from shoal.preparation import finetuning
+from shoal.preparation.stored_runs import Request
 from shoal.runtime.worker import RunFolder
 from shoal.utils.files import Source
 

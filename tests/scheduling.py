@@ -4,7 +4,7 @@ from collections import defaultdict
 
 import pytest
 
-LAST = ("planners", "schedule", "topology", "utils")
+LAST = ("planners", "schedule", "topology", "utils", "devices", "hub", "tensors")
 """Folders of short files. They keep the other cores busy while the last long file ends."""
 
 

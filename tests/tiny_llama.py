@@ -11,7 +11,7 @@ import pytest
 from cli.test_joining import Machine, until
 from miniatures import miniature
 from shoal.data.tokenizer import save_bytes
-from shoal.utils.heap import MEMBER_BYTES
+from shoal.devices.heap import MEMBER_BYTES
 
 OFFER = ("--memory", f"{MEMBER_BYTES + 51e6:.0f} B")
 """A pool needs two members with this memory on a CPU."""

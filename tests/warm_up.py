@@ -12,10 +12,11 @@ from tqdm import tqdm
 
 import miniatures
 from shoal.core.graph.choice import graph_of
-from shoal.models import hugging_face, lora
+from shoal.models import hugging_face
+from shoal.models.adapters import lora
 from shoal.models.gpt import GPT
 from shoal.models.losses import next_token
-from shoal.utils import placeholders
+from shoal.tensors import placeholders
 
 
 def train(model, prefer):

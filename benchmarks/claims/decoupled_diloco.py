@@ -23,9 +23,9 @@ from shoal import cluster as clusters
 from shoal.core.world import World
 from shoal.planners import planning
 from shoal.runtime.worker import Outcome, work
-from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.faults import Freeze, Jitter
 from shoal.simulation.virtual.simulation import Simulation
+from shoal.worlds.settings import WorldSettings
 
 STEPS, PERIOD, STEP_S = 240, 24, 0.05
 SLOW, SLEEPY = "a-7", "a-3"

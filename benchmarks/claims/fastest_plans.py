@@ -36,8 +36,8 @@ from shoal.analysis.predict.planners import fitted
 from shoal.cluster import Cluster
 from shoal.data.tokenizer import save_bytes
 from shoal.job import recipes
-from shoal.mixing.explanation import description
-from shoal.mixing.job_prices import steps_of
+from shoal.mixing.pricing.explanation import description
+from shoal.mixing.pricing.job_prices import steps_of
 from shoal.planners.planning import DoesNotFit
 
 AUTO = 'plan={name="auto"}'

@@ -15,7 +15,7 @@ from typing import Any
 
 from rows import SEED, Result, Row, cluster_of, result_of, settings_of
 
-from shoal.runtime.processes.logs import read_events
+from shoal.processes.logs import read_events
 from shoal.utils.trace import Event
 
 sys.path.append(str(Path(__file__).parents[1]))

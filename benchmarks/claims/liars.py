@@ -36,11 +36,11 @@ from shoal.errors import ShoalError
 from shoal.mixing._guard import Guard
 from shoal.planners import planning
 from shoal.runtime.worker import Outcome, work
-from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.systems.diloco import diloco
 from shoal.systems.local_sgd import local_sgd
 from shoal.systems.sparse_loco import sparse_loco
+from shoal.worlds.settings import WorldSettings
 
 TESTS = str(Path(__file__).parent.parent.parent / "tests")
 MEANS = "plain", "centred-clipping", "trimmed-mean/0.2"

@@ -29,7 +29,7 @@ from rows import ADAMW, EXAMPLES, Row, cluster_of, job_of, run, run_all, tune
 
 from shoal import cluster as clusters
 from shoal import job as jobs
-from shoal.runtime.processes.logs import last_session, read_events
+from shoal.processes.logs import last_session, read_events
 from shoal.simulation import lab as labs
 
 HERE = EXAMPLES / "adapt"

@@ -1,4 +1,5 @@
-"""Measures what inexact methods cost in loss, for `shoal/mixing/loss_costs.toml`. Losses do not depend on the load.
+"""Measures what inexact methods cost in loss, for `shoal/mixing/pricing/loss_costs.toml`. Losses do not depend on the
+load.
 
     python benchmarks/claims/loss_costs.py all-weights members=8,period=8 members=2,period=32,steps=128 --keep DIR
     python benchmarks/claims/loss_costs.py adapters members=8,period=8,momentum=0 members=32,period=4,stride=2
@@ -31,9 +32,9 @@ from pydoc_data.topics import topics
 from pydantic import TypeAdapter, ValidationError
 from rows import Row, job_of, run
 
-from shoal.mixing.group_rule import SMALLEST_GROUP, outer_momentum
-from shoal.mixing.loss_costs import steps_per_exact_step
-from shoal.runtime.export.export import export, newest
+from shoal.export.export import export, newest
+from shoal.mixing.deltas.group_rule import SMALLEST_GROUP, outer_momentum
+from shoal.mixing.pricing.loss_costs import steps_per_exact_step
 
 STEPS = 512
 WARM_UP_SHARE = 0.05

@@ -29,7 +29,7 @@ from shoal.errors import UserError
 from shoal.planners import Estimator, tried
 from shoal.planners._candidates import best_of
 from shoal.planners._cases import Case
-from shoal.planners._experience import FILE, Kernel, case_of, logs, simulated
+from shoal.planners.costs.experience import FILE, Kernel, case_of, logs, simulated
 
 LEARNED, HELD_OUT = range(240), range(3000, 3060)
 NAMES = tried(2)[0]

@@ -27,9 +27,9 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.analysis.predict import settle
 from shoal.errors import ShoalError
+from shoal.export.export import export, newest
 from shoal.job import Job, recipes
 from shoal.planners import planning
-from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import Report, RunFolder
 from shoal.simulation.jobs import judge, rehearse
 from shoal.simulation.virtual.faults import Freeze

@@ -1,7 +1,5 @@
-"""Shoal trains one PyTorch model on distant, heterogeneous and unreliable machines.
-
-Importing this package does not import torch.
-"""
+"""Shoal trains one PyTorch model on distant, heterogeneous and unreliable machines. This module holds only the public
+names, and importing it does not import torch."""
 
 from __future__ import annotations
 
@@ -17,7 +15,7 @@ if TYPE_CHECKING:
     from shoal.api import pretrain as pretrain
     from shoal.api import start as start
     from shoal.api.sharing.share import share as share
-    from shoal.dropin import DecentralizedDataParallel as DecentralizedDataParallel
+    from shoal.wrapper import DecentralizedDataParallel as DecentralizedDataParallel
 
 __version__ = "0.7.0"
 
@@ -26,7 +24,7 @@ PROTOCOL = 7
 plan that peers exchange changes its format or meaning. docs/formats.md lists the releases' protocols, and
 tests/released/wire pins the messages."""
 
-_LAZY = {"DecentralizedDataParallel": "shoal.dropin", "share": "shoal.api.sharing.share"} | dict.fromkeys(
+_LAZY = {"DecentralizedDataParallel": "shoal.wrapper", "share": "shoal.api.sharing.share"} | dict.fromkeys(
     ("Run", "evaluate", "finetune", "join", "open", "pretrain", "start"), "shoal.api"
 )
 

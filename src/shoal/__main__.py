@@ -8,7 +8,8 @@ from contextlib import suppress
 if __name__ == "__main__":  # a job's modules may be in the working folder, but must not replace standard ones
     sys.path[:] = [*(folder for folder in sys.path if folder != os.getcwd()), os.getcwd()]
 
-from shoal.utils import heap, system
+from shoal.devices import heap
+from shoal.utils import system
 
 TRAINING_COMMANDS = ("finetune", "host", "join", "plan", "pretrain", "train")
 """They run training passes. ``plan`` times a few, which need the same allocator as a worker's."""

@@ -15,7 +15,7 @@ import torch
 
 from shoal.api.sharing import share, training
 from shoal.job import Job
-from shoal.runtime.scripts import jobs, terms
+from shoal.shared_scripts import jobs, terms
 
 
 class Replay:

@@ -18,7 +18,7 @@ assert not ctypes.CDLL(None).setns(os.open(sys.argv[1], os.O_RDONLY), {CLONE_NEW
 import shoal
 from api.launchers import forking
 from shoal.api import sessions
-from shoal.runtime.processes.forkserver import ForkServer
+from shoal.processes.forkserver import ForkServer
 sessions.subprocess = forking(ForkServer.begin)
 
 def print_end(run):

@@ -16,8 +16,8 @@ from shoal.api.sharing.rows import Rows
 from shoal.api.sharing.weights import TrainableWeights
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.mixing.job_prices import trains_all_weights
-from shoal.runtime.scripts import jobs, terms
+from shoal.mixing.pricing.job_prices import trains_all_weights
+from shoal.shared_scripts import jobs, terms
 
 
 def described(*, rate=0.01, rank=2, base=0, rows=20, shift=0, dtype=torch.float32, template="{{ text }}") -> str:

@@ -19,7 +19,7 @@ from api.test_script_terms import hosted
 from miniatures import miniature
 from shoal.api.sharing.settings import trainer_terms
 from shoal.errors import UserError
-from shoal.runtime.scripts import terms
+from shoal.shared_scripts import terms
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("fresh_accelerate")]
 

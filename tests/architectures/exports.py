@@ -14,8 +14,8 @@ import pytest
 import torch
 
 from architectures.sweep import RECORDS, Step, plain_loss, simulate, write_job
+from shoal.devices import kernels
 from shoal.models import hugging_face
-from shoal.utils import kernels
 
 Shoal = Callable[..., Any]
 LORA = {"model__adapt__name": "lora", "optimizer__name": "adamw", "optimizer__lr": 0.01}

@@ -20,9 +20,10 @@ from shoal import job as jobs
 from shoal.core import loading
 from shoal.core.state import checkpoint, merge, snapshot
 from shoal.data.tokenizer import save_bytes
-from shoal.models import hugging_face, lora, miniature, multimodal
+from shoal.models import hugging_face, miniature, multimodal
+from shoal.models.adapters import lora
 from shoal.models.losses import IGNORE
-from shoal.utils import placeholders
+from shoal.tensors import placeholders
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 

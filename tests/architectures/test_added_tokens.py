@@ -14,7 +14,7 @@ import torch
 from architectures.sweep import Step, plain_loss, save_miniature, simulate, transformers, write_job
 from shoal import job as jobs
 from shoal.core import loading
-from shoal.utils import placeholders
+from shoal.tensors import placeholders
 
 peft = pytest.importorskip("peft", reason="needs shoal[hf]")
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("architectures")]

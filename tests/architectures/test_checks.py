@@ -28,7 +28,7 @@ from shoal.errors import Notice, UserError
 from shoal.models import miniature
 from shoal.models.lean import gated
 from shoal.models.losses import IGNORE
-from shoal.runtime.preparation import finetuning
+from shoal.preparation import finetuning
 from task_jobs import CASES, FILMS, write_records
 
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("architectures")]

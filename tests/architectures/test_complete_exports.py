@@ -14,7 +14,7 @@ from safetensors.torch import load_file, save_file
 
 from architectures.exports import LORA, Shoal, export, scored_loss, train
 from architectures.sweep import save_miniature, transformers
-from shoal.runtime.export import export_files, staging
+from shoal.export import export_files, staging
 from shoal.utils import system
 
 pytest.importorskip("peft", reason="needs shoal[hf]")

@@ -16,8 +16,8 @@ from architectures.test_sweep import VARIED
 from plain_generation import sample
 from shoal.core.graph.modules import boundaries, eager
 from shoal.models import hugging_face
-from shoal.models.batching import Batching, next_tokens
-from shoal.models.decoding import Decoder, Prompt, batches
+from shoal.models.generation.batching import Batching, next_tokens
+from shoal.models.generation.decoding import Decoder, Prompt, batches
 from shoal.models.losses import next_token
 from task_jobs import save_model
 

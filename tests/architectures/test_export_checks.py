@@ -16,9 +16,9 @@ import shoal as api
 from architectures.exports import LORA, Shoal, export, scored_loss, train
 from architectures.sweep import RECORDS, Step, save_miniature, simulate, write_job
 from shoal.errors import Notice
+from shoal.export import writing
+from shoal.export.loading_code import LoadingCode
 from shoal.inference import answer_weights, export_check
-from shoal.runtime.export import writing
-from shoal.runtime.export.loading_code import LoadingCode
 
 pytest.importorskip("peft", reason="needs shoal[hf]")
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("architectures")]

@@ -19,8 +19,9 @@ from torch import Tensor
 from architectures.sweep import assert_equals_transformers, save_miniature, simulate, transformers, write_job
 from offline import unavailable
 from shoal.errors import UserError
-from shoal.models import hugging_face, lora, weight_files
-from shoal.utils import placeholders
+from shoal.models import hugging_face, weight_files
+from shoal.models.adapters import lora
+from shoal.tensors import placeholders
 
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("architectures")]
 

@@ -26,9 +26,9 @@ from shoal.core import loading
 from shoal.core.checks import check_recomputation, trials
 from shoal.data.tokenizer import load_tokenizer
 from shoal.errors import UserError
+from shoal.hub import repositories
 from shoal.job.stored import load_stored
 from shoal.models import multimodal
-from shoal.utils import hub
 from soak import some
 from task_jobs import TEMPLATE, tokenizer
 
@@ -83,7 +83,7 @@ def test_a_template_is_read_from_the_processors_file(tmp_path: Path) -> None:
     saved.save_pretrained(tmp_path)
     (tmp_path / "chat_template.json").write_text(json.dumps({"chat_template": TEMPLATE}))
     assert load_tokenizer(str(tmp_path), tmp_path).templates == {"default": TEMPLATE}
-    assert "chat_template.json" in hub.TOKENIZER_FILES
+    assert "chat_template.json" in repositories.TOKENIZER_FILES
 
 
 @pytest.mark.parametrize("kind", some(VARIED, 3))

@@ -8,7 +8,7 @@ import pytest
 
 import forks
 from shoal.cli.main import main
-from shoal.runtime.processes.forkserver import ForkServer
+from shoal.processes.forkserver import ForkServer
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +29,7 @@ def shoal(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -
         servers.append(forks.server())
         return servers[-1]
 
-    monkeypatch.setattr("shoal.runtime.processes.forkserver.ForkServer.start", start)
+    monkeypatch.setattr("shoal.processes.forkserver.ForkServer.start", start)
 
     def run(*arguments: object) -> Ran:
         with pytest.raises(SystemExit) as ended:

@@ -11,21 +11,21 @@ from resumed_jobs import repeated_finetuning, store
 from shoal import job as jobs
 from shoal import memory
 from shoal.analysis.predict import worth
+from shoal.club import needs
+from shoal.club.hosting import begin
+from shoal.club.reachability import Access
 from shoal.cluster import cards, cluster
 from shoal.cluster.cards import Card
 from shoal.core import streaming
+from shoal.devices import kernels
+from shoal.devices.hardware import GpuInfo
 from shoal.errors import Notice, UserError
 from shoal.launcher.invitation_texts import conditions_text
-from shoal.runtime.members import needs
-from shoal.runtime.members.hosting import begin
-from shoal.runtime.members.reachability import Access
-from shoal.runtime.preparation import finetuning, holding, job_writing
-from shoal.runtime.preparation.arrangement import Arranger
-from shoal.runtime.preparation.prepare import prepare
-from shoal.runtime.preparation.slots import Slot
-from shoal.runtime.roster.credentials import NetworkFolder
-from shoal.utils import kernels
-from shoal.utils.devices import GpuInfo
+from shoal.preparation import finetuning, holding, job_writing
+from shoal.preparation.arrangement import Arranger
+from shoal.preparation.prepare import prepare
+from shoal.preparation.slots import Slot
+from shoal.roster.credentials import NetworkFolder
 from task_jobs import QUESTIONS, save_model, write_records
 
 pytestmark = pytest.mark.system

@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
+from shoal.club import cache_space, known_runs
+from shoal.club.lending import storage
 from shoal.core import inputs
 from shoal.errors import UserError
+from shoal.hub.pieces import Artifact
 from shoal.models import partial
-from shoal.runtime.lending import storage
-from shoal.runtime.members import cache_space, known_runs
-from shoal.runtime.roster.credentials import NetworkFolder
+from shoal.roster.credentials import NetworkFolder
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.invitation import RunCredentials
 from shoal.utils import cache
-from shoal.utils.pieces import Artifact
 
 ENTRY_BYTES = 100_000
 LENT = Path(__file__).parents[1] / "released/members/lent/bob/runs"

@@ -20,9 +20,9 @@ from cli.test_joining import Machine, machines, started, until
 from forks import Program
 from miniature import TEXT
 from shoal.data.tokenizer import save_bytes
-from shoal.models.decoding import Prompt
-from shoal.runtime.processes import mailbox
-from shoal.utils.heap import MEMBER_BYTES
+from shoal.devices.heap import MEMBER_BYTES
+from shoal.models.generation.decoding import Prompt
+from shoal.processes import mailbox
 from simulation.lab.conftest import own_labs
 
 __all__ = ["machines", "own_labs", "started"]

@@ -18,10 +18,10 @@ from shoal.data.shards.readers import pieces_of
 from shoal.errors import Notice, UserError
 from shoal.launcher.internal.requests import repeated
 from shoal.launcher.spec import LaunchSpec, PretrainSource
-from shoal.runtime.preparation import corpus_choices, finetuning
-from shoal.runtime.preparation.choices.corpus import choose_corpus, has_ready_tokens
-from shoal.runtime.preparation.choices.draft import Draft
-from shoal.runtime.preparation.pretraining.choice import typed_draft
+from shoal.preparation import corpus_choices, finetuning
+from shoal.preparation.choices.corpus import choose_corpus, has_ready_tokens
+from shoal.preparation.choices.draft import Draft
+from shoal.preparation.pretraining.choice import typed_draft
 from shoal.utils import toml
 from shoal.utils.files import Source
 from task_jobs import FILMS, QUESTIONS, save_model, write_images, write_records

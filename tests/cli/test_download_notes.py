@@ -8,9 +8,9 @@ import pytest
 
 from lobbies import Run
 from shoal.cli.members import peer_lines
+from shoal.hub.transfer_rate import DownloadStatus, RateMeter
 from shoal.launcher.internal.download_notes import DownloadNotes
-from shoal.runtime.roster.credentials import MemberView, View
-from shoal.utils.transfer_rate import DownloadStatus, RateMeter
+from shoal.roster.credentials import MemberView, View
 
 MB = 10**6
 

@@ -15,7 +15,7 @@ from shoal.cli.finetuning import finetune
 from shoal.launcher.internal.notifier import MembershipNotifier
 from shoal.launcher.invitation_texts import invitation_text, more_members_text
 from shoal.launcher.spec import LaunchSpec
-from shoal.runtime.roster.credentials import MemberView, NetworkFolder, View
+from shoal.roster.credentials import MemberView, NetworkFolder, View
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.invitation import Invitation, RunCredentials
 from shoal.transport.peering.keys import peer_name

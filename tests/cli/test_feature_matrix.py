@@ -49,7 +49,7 @@ def refusal(shoal: Callable[..., Any], tiny_job: Path, tmp_path: Path, monkeypat
         launched.append(prepared)
         return 0
 
-    monkeypatch.setattr("shoal.runtime.processes.forkserver.ForkServer.start", lambda *_: None)
+    monkeypatch.setattr("shoal.processes.forkserver.ForkServer.start", lambda *_: None)
     monkeypatch.setattr("shoal.launcher.internal.running.in_processes", launch)
     monkeypatch.setattr("shoal.launcher.internal.elastic.in_open_run", launch)
     monkeypatch.setattr("shoal.launcher.relay_consent.is_behind_router", lambda: False)

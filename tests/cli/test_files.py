@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from shoal import cluster, job
-from shoal.runtime.preparation import slots
-from shoal.runtime.preparation.prepare import prepare
+from shoal.preparation import slots
+from shoal.preparation.prepare import prepare
 from shoal.utils import cgroups
 
 Shoal = Callable[..., Any]

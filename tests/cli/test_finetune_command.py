@@ -21,7 +21,7 @@ from shoal.core.tasks import load_task
 from shoal.data import tokens
 from shoal.errors import UserError
 from shoal.integrations import in_memory
-from shoal.runtime.preparation import finetuning, job_writing
+from shoal.preparation import finetuning, job_writing
 from task_jobs import CASES, FILMS, QUESTIONS, save_model, write_records
 
 __all__ = ["machines", "started"]

@@ -13,14 +13,14 @@ import torch
 import forks
 from shoal.core import loading
 from shoal.data import samples_of
-from shoal.runtime.preparation.prepare import read
+from shoal.preparation.prepare import read
 from shoal.runtime.worker import RunFolder
 
 EXAMPLE = Path(__file__).parent.parent.parent / "examples" / "finetune"
 CAPPED = """
 import resource
 from shoal.cli.main import main
-from shoal.utils.heap import build_data_bytes
+from shoal.devices.heap import build_data_bytes
 limit = int(1e9 + build_data_bytes())
 resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
 main()

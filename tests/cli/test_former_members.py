@@ -13,8 +13,8 @@ import pytest
 from cli.test_joining import Machine, machines, node_a, started, until
 from forks import Program
 from shoal.cli.members import peer_lines
-from shoal.runtime.roster.active_runs import noted
-from shoal.runtime.roster.credentials import MemberView, NetworkFolder, View
+from shoal.roster.active_runs import noted
+from shoal.roster.credentials import MemberView, NetworkFolder, View
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.invitation import Contact, RunCredentials
 from shoal.utils.system import locked
@@ -28,7 +28,7 @@ Shoal = Callable[..., Any]
 def network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[NetworkFolder]:
     """The folder of a run that counts as active here."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setattr("shoal.runtime.roster.credentials.APPLY_S", 0.0)  # there is no worker to wait for
+    monkeypatch.setattr("shoal.roster.credentials.APPLY_S", 0.0)  # there is no worker to wait for
     run = tmp_path / "run"
     run.mkdir()
     with locked(run), noted(run):

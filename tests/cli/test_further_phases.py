@@ -29,9 +29,9 @@ from shoal.core import loading
 from shoal.data.packing import IGNORE
 from shoal.errors import Notice
 from shoal.job import load
+from shoal.preparation.prepare import read
+from shoal.processes.forkserver import ForkServer
 from shoal.runtime.loop.folder import RunFolder
-from shoal.runtime.preparation.prepare import read
-from shoal.runtime.processes.forkserver import ForkServer
 from shoal.utils.text import count
 from task_jobs import write_records
 

@@ -10,14 +10,15 @@ from typing import Any
 import pytest
 
 from architectures.sweep import save_miniature, simulate, write_job
+from shoal.devices import hardware
+from shoal.export import export
 from shoal.inference.local_model import LocalModel
 from shoal.launcher.internal import opening
 from shoal.models import weight_files
-from shoal.models.decoding import Prompt
-from shoal.runtime.export import export
-from shoal.runtime.preparation import slots
-from shoal.runtime.preparation.prepare import prepare
-from shoal.utils import cgroups, devices
+from shoal.models.generation.decoding import Prompt
+from shoal.preparation import slots
+from shoal.preparation.prepare import prepare
+from shoal.utils import cgroups
 
 pytestmark = pytest.mark.system
 
@@ -53,7 +54,7 @@ def test_a_model_that_answers_on_a_gpu_is_not_widened(
     saved = export.newest(step.run / "checkpoints", None)
     monkeypatch.setattr(LocalModel, "_load", lambda self, model: model)
     widened_bytes = weight_files.nbytes(LocalModel(step.job, saved).model.parameters())
-    monkeypatch.setattr(devices, "gpus", lambda: (devices.GpuInfo("small", widened_bytes),))
+    monkeypatch.setattr(hardware, "gpus", lambda: (hardware.GpuInfo("small", widened_bytes),))
     assert LocalModel(step.job, saved).device.type == "cuda"
 
 

@@ -18,10 +18,10 @@ from forks import Program
 from pacing import Gate
 from shoal.cli.members import peer_lines
 from shoal.core.world import Members
-from shoal.runtime.processes.logs import read_events
-from shoal.runtime.roster.credentials import MemberView, View
-from shoal.runtime.roster.machines import machines_of
-from shoal.runtime.worlds.membership.peer_view import PeerView
+from shoal.processes.logs import read_events
+from shoal.roster.credentials import MemberView, View
+from shoal.roster.machines import machines_of
+from shoal.worlds.membership.peer_view import PeerView
 
 pytestmark = pytest.mark.system
 
@@ -161,7 +161,7 @@ def test_a_suspended_worker_ends_its_host_and_an_expelled_host_goes_whole(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
     options = ("--workers", 2, "--json")
-    impatient = "from shoal.runtime.worlds import process_peers; process_peers.SIBLING_DEADLINES = 2"
+    impatient = "from shoal.worlds import process_peers; process_peers.SIBLING_DEADLINES = 2"
     started.append(host := node_a.start("host", "job.toml", "--name", "a", *GLOO, *options, prelude=impatient))
     invitation = until(host, "invitation")["invitation"]
     started.append(friend := machines("b").start("join", invitation, "--name", "b", *options))

@@ -16,7 +16,7 @@ from shoal.data.tokenizer import save_bytes
 from shoal.data.tokenizer_training import train_tokenizer
 from shoal.errors import UserError
 from shoal.job import load
-from shoal.runtime.preparation.initial_weights import refuse_other_tokenizer
+from shoal.preparation.initial_weights import refuse_other_tokenizer
 
 pytestmark = pytest.mark.system
 

@@ -15,8 +15,8 @@ from shoal.core import loading
 from shoal.data.tasks.images import decode_image
 from shoal.errors import Notice
 from shoal.integrations import in_memory
-from shoal.runtime.preparation import finetuning, job_writing
-from shoal.runtime.preparation.choices import sequence
+from shoal.preparation import finetuning, job_writing
+from shoal.preparation.choices import sequence
 from task_jobs import FILMS, QUESTIONS, save_model, write_images, write_records
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore:data. ")]

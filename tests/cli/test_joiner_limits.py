@@ -24,8 +24,8 @@ from forks import Program
 from offline import CLONE_NEWNET
 from pacing import Gate
 from shoal.data.tokenizer import save_bytes
-from shoal.runtime.processes.logs import read_events
-from shoal.utils.heap import build_data_bytes
+from shoal.devices.heap import build_data_bytes
+from shoal.processes.logs import read_events
 from shoal.utils.installation import install_command
 
 pytestmark = pytest.mark.system

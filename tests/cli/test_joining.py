@@ -34,9 +34,9 @@ sys.argv[1:] = sys.argv[2:]
 from shoal.cli.main import main
 main()
 """
-SHORT_BURSTS = "from shoal.runtime.elastic import links; links.BURST_BYTES = links.BURST_BYTES[:-1]\n"
+SHORT_BURSTS = "from shoal.elastic import links; links.BURST_BYTES = links.BURST_BYTES[:-1]\n"
 """Members time their links with at most a megabyte, as on a slow link."""
-NO_STANDBY = "from shoal.runtime.elastic.replicas import tuning; tuning.SPARE = float('inf'); tuning.PERIODS = ()\n"
+NO_STANDBY = "from shoal.elastic.replicas import tuning; tuning.SPARE = float('inf'); tuning.PERIODS = ()\n"
 """With the default algorithm, measured times decide whether a member of a tiny job has the current model. With this
 prelude it always has, as a worker or as a spare. All members of a run need it, or none."""
 ALL_REDUCE = ("--set", "mixing.name=all-reduce")

@@ -22,8 +22,8 @@ from shoal.launcher.internal.notifier import MembershipNotifier
 from shoal.launcher.internal.stalls import stall_cause
 from shoal.launcher.invitation_texts import invitation_text
 from shoal.launcher.terminal import Terminal
-from shoal.runtime.processes.messages import Failure
-from shoal.runtime.roster.credentials import MemberView, NetworkFolder, View
+from shoal.processes.messages import Failure
+from shoal.roster.credentials import MemberView, NetworkFolder, View
 from shoal.runtime.worker import Outcome, Report, RunFolder
 from shoal.transport.peering.admission import AdmissionControl, Admitted
 from shoal.transport.peering.invitation import Contact, RunCredentials

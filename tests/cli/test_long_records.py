@@ -10,8 +10,8 @@ from shoal import job as jobs
 from shoal.core import loading
 from shoal.errors import Notice
 from shoal.launcher import questions
-from shoal.runtime.preparation import finetuning, job_writing
-from shoal.runtime.preparation.choices import sequence
+from shoal.preparation import finetuning, job_writing
+from shoal.preparation.choices import sequence
 from task_jobs import save_model, write_records
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::shoal.errors.Notice")]

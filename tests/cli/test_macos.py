@@ -14,7 +14,7 @@ import pytest
 
 from cli.test_joining import ALL_REDUCE, JOB, Machine, machines, node_a, started, until
 from forks import Program
-from shoal.runtime.processes.logs import read_events
+from shoal.processes.logs import read_events
 
 pytestmark = pytest.mark.system
 

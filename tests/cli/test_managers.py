@@ -23,7 +23,7 @@ import pytest
 
 import forks
 from offline import offline, unavailable
-from shoal.runtime.processes.managers.driver import LIBRARIES
+from shoal.processes.managers.driver import LIBRARIES
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(900), pytest.mark.xdist_group("managers")]
 

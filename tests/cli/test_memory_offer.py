@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 REPORT_FORK = """
 import sys
 from shoal.cli.main import main
-from shoal.runtime.processes.forkserver import ForkServer
+from shoal.processes.forkserver import ForkServer
 
 def report(*arguments):
     sys.exit(f"torch is imported: {'torch' in sys.modules}")

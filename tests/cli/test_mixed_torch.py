@@ -13,7 +13,7 @@ import pytest
 
 import tiny_llama
 from cli.test_joining import Machine, machines, started, until
-from shoal.utils.heap import MEMBER_BYTES
+from shoal.devices.heap import MEMBER_BYTES
 
 pytestmark = pytest.mark.system
 
@@ -25,7 +25,7 @@ OFFER = ("--memory", f"{MEMBER_BYTES + 8e6:.0f} B")
 CLAIM = """
 from shoal.runtime.step import handshake
 handshake.torch_release = lambda: "2.10"
-from shoal.runtime.members import versions
+from shoal.club import versions
 versions.torch_release = handshake.torch_release
 """
 

@@ -13,6 +13,7 @@ import torch
 
 from cli import unruly
 from shoal import cluster as clusters
+from shoal.club.fitting import fitted
 from shoal.cluster import Cluster
 from shoal.core import loading
 from shoal.core.graph.choice import graph_of
@@ -23,9 +24,8 @@ from shoal.core.plan import Plan
 from shoal.errors import Notice, UserError
 from shoal.job import Job, load
 from shoal.planners import planning
-from shoal.runtime.members.fitting import fitted
-from shoal.runtime.preparation.memory_settings import fit_resumed
-from shoal.runtime.preparation.slots import here
+from shoal.preparation.memory_settings import fit_resumed
+from shoal.preparation.slots import here
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::shoal.errors.Notice")]
 

@@ -12,8 +12,8 @@ import friends
 from miniature import TEXT
 from pacing import Gate
 from shoal.data.tokenizer import save_bytes
-from shoal.utils.heap import MEMBER_BYTES
-from shoal.utils.pieces import PIECE_BYTES
+from shoal.devices.heap import MEMBER_BYTES
+from shoal.hub.pieces import PIECE_BYTES
 from simulation.lab.conftest import own_labs
 
 pytestmark = pytest.mark.system

@@ -16,9 +16,9 @@ import torch
 import shoal as api
 from shoal.analysis.predict import pretraining as timing
 from shoal.errors import Notice
-from shoal.runtime.preparation.choices.draft import Draft
-from shoal.runtime.preparation.pretraining import scaling
-from shoal.runtime.preparation.pretraining.settings import recipe_for, stand_in
+from shoal.preparation.choices.draft import Draft
+from shoal.preparation.pretraining import scaling
+from shoal.preparation.pretraining.settings import recipe_for, stand_in
 from shoal.utils.files import Source
 
 pytestmark = pytest.mark.system

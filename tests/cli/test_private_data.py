@@ -14,14 +14,14 @@ from typing import Any
 import pytest
 import torch
 
-from runtime.members.test_manifest import hand_over
+from club.test_manifest import hand_over
 from shoal import job as jobs
 from shoal.core import loading, private
 from shoal.errors import UserError
+from shoal.preparation import finetuning, job_writing, private_data
+from shoal.preparation.prepare import Prepared, prepare
+from shoal.preparation.resources import Resources
 from shoal.runtime.hooks.federation import members_needed, refuse_unfederated_plan
-from shoal.runtime.preparation import finetuning, job_writing, private_data
-from shoal.runtime.preparation.prepare import Prepared, prepare
-from shoal.runtime.preparation.resources import Resources
 from task_jobs import CASES, FILMS, PREFERENCES, QUESTIONS, write_images, write_job, write_records
 
 pytestmark = pytest.mark.system

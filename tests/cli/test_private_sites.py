@@ -17,8 +17,8 @@ from cli.test_joining import started, until, until_each
 from forks import Program
 from shoal.core import loading
 from shoal.job.stored import load_stored
-from shoal.runtime.processes.logs import read_events
-from shoal.runtime.processes.preloading import pretrained_modules
+from shoal.processes.logs import read_events
+from shoal.processes.preloading import pretrained_modules
 from shoal.simulation import lab as labs
 from simulation.lab.conftest import own_labs
 from simulation.lab.hosts import make

@@ -14,7 +14,7 @@ import miniature
 from cli.conftest import Ran
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.planners._profile import read
+from shoal.planners.costs.profile import read
 
 pytestmark = pytest.mark.system
 
@@ -92,7 +92,7 @@ def test_measuring_takes_the_cluster_and_recipe_options_of_plan(
         raise UserError(f"micro {job.batch.micro}, threads {job.run.threads}")
 
     monkeypatch.setattr(importlib.import_module("shoal.analysis.probe.profile"), "profile", describe)
-    monkeypatch.setattr("shoal.runtime.preparation.slots.threads_each", lambda slots: 12 // len(slots))
+    monkeypatch.setattr("shoal.preparation.slots.threads_each", lambda slots: 12 // len(slots))
     measure = ("plan", "--measure", "--device", "cpu")
     cluster = miniature.write_cluster(tmp_path, "50 Mbps", count=4)
     assert "micro 1, threads 1" in shoal(*measure, tiny_job, "--cluster", cluster, "--recipe", "omnilearn").err

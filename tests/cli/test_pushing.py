@@ -12,10 +12,10 @@ from markdown_it import MarkdownIt
 
 import hub_repositories
 from shoal.errors import Notice
-from shoal.runtime.export.loading_code import LoadingCode
-from shoal.runtime.roster.credentials import NetworkFolder
-from shoal.runtime.roster.totals import Totals, WorkerRecord
-from shoal.utils import hub_requests
+from shoal.export.loading_code import LoadingCode
+from shoal.hub import hub_requests
+from shoal.roster.credentials import NetworkFolder
+from shoal.roster.totals import Totals, WorkerRecord
 from task_jobs import QUESTIONS, save_model, write_job, write_records
 
 pytestmark = pytest.mark.system

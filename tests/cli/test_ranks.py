@@ -98,7 +98,7 @@ def test_tasks_of_srun_train_together_from_folders_of_their_own(tiny_job: Path, 
 
 def test_rank_that_never_comes_is_named_once(tiny_job: Path, port: int) -> None:
     program = (
-        "from shoal.runtime.processes.external import gather; from shoal.cli.main import main; "
+        "from shoal.processes.external import gather; from shoal.cli.main import main; "
         "gather.START_SECONDS = 3.0; main()"
     )
     ranks = [_start(rank, 4, port, tiny_job, program=["-c", program]) for rank in (0, 1, 3)]

@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 
 from shoal.cli.members import peer_lines
+from shoal.club import local_network
+from shoal.club.reachability import access_of
 from shoal.errors import UserError
 from shoal.launcher import questions, relay_consent
 from shoal.launcher.events import Advice, Prompt
 from shoal.launcher.internal.connecting import RELAYED_S, RelayWatch, reach_of
 from shoal.launcher.invitation_texts import access_text
 from shoal.launcher.spec import Elastic
-from shoal.runtime.members import local_network
-from shoal.runtime.members.reachability import access_of
-from shoal.runtime.roster.credentials import MemberView, NetworkFolder, View
+from shoal.roster.credentials import MemberView, NetworkFolder, View
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.invitation import Invitation, RunCredentials
 from shoal.transport.peering.keys import peer_name

@@ -20,7 +20,7 @@ from shoal.data import tokens
 from shoal.data.shards import indexing
 from shoal.errors import Notice, UserError
 from shoal.job import Job
-from shoal.runtime.preparation import relocation, rereading
+from shoal.preparation import relocation, rereading
 from shoal.runtime.worker import RunFolder
 from task_jobs import WORDS, save_model, write_images, write_job, write_records
 

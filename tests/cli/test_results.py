@@ -31,7 +31,7 @@ import ctypes, os
 home = os.getcwd()
 assert not ctypes.CDLL(None).setns(os.open("/proc/{pid}/ns/mnt", os.O_RDONLY), 0)
 os.chdir(home)
-from shoal.runtime.processes import monitors
+from shoal.processes import monitors
 monitors.DISK_EVERY_S = 0  # with every report
 """
 

@@ -23,8 +23,8 @@ from shoal.job import Job
 from shoal.job.stored import load_stored
 from shoal.job.tables import Run
 from shoal.optim import adamw
+from shoal.preparation.choices import length
 from shoal.runtime.loop.settings import Revision, stored
-from shoal.runtime.preparation.choices import length
 from task_jobs import QUESTIONS, save_model, write_records
 
 __all__ = ["machines", "started"]

@@ -15,14 +15,14 @@ import transformers
 
 import reward_jobs
 from cli.test_joining import ALL_REDUCE, gate, started, until
+from club.test_manifest import hand_over
 from forks import Program
-from runtime.members.test_manifest import hand_over
 from shoal import job as jobs
 from shoal.core import loading
 from shoal.data.tasks.prompts import record_of
 from shoal.errors import Notice
-from shoal.runtime.preparation import consent
-from shoal.runtime.preparation.prepare import prepare
+from shoal.preparation import consent
+from shoal.preparation.prepare import prepare
 from shoal.simulation import lab as labs
 from simulation.lab.conftest import own_labs
 from simulation.lab.hosts import make

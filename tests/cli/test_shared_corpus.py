@@ -17,8 +17,8 @@ import hub_repositories
 import pacing
 from shoal import cluster as clusters
 from shoal.data.shards import read_index
-from shoal.runtime.elastic.shards.supply import INDEPENDENT
-from shoal.runtime.processes.logs import read_events
+from shoal.elastic.shards.supply import INDEPENDENT
+from shoal.processes.logs import read_events
 from shoal.simulation import lab as labs
 from shoal.utils.trace import Event
 from simulation.lab.conftest import own_labs

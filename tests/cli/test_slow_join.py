@@ -10,7 +10,7 @@ import friends
 import pacing
 from miniature import TEXT
 from shoal.core.plan import Plan
-from shoal.utils.heap import build_bytes
+from shoal.devices.heap import build_bytes
 from simulation.lab.conftest import own_labs
 
 pytestmark = pytest.mark.system

@@ -17,7 +17,7 @@ from cli.test_joining import Machine, machines, node_a, started, until
 from forks import Program
 from shoal import cluster as clusters
 from shoal.launcher.internal.stalls import stall_cause
-from shoal.runtime.roster.credentials import MemberView, NetworkFolder, View
+from shoal.roster.credentials import MemberView, NetworkFolder, View
 
 pytestmark = pytest.mark.system
 
@@ -27,7 +27,7 @@ RUN = "runs/tiny-open/1"
 SHORT_DEADLINE = ("--set", "run.peer_deadline=2 s")
 HELD_AT_LOAD = """
 import os, time
-from shoal.runtime.processes import session
+from shoal.processes import session
 run_open = session.run_open
 def held(*arguments, **keywords):
     open("held", "w").close()

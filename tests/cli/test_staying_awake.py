@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from shoal.club.lending.protocol import STANDING
 from shoal.launcher import launch, lending
 from shoal.launcher.internal import elastic, fixed
 from shoal.launcher.spec import Elastic, JobSource, JoinSource, LaunchSpec, Local, Simulation
-from shoal.runtime.lending.protocol import STANDING
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.invitation import Contact, RunCredentials
 from shoal.transport.peering.keys import peer_name

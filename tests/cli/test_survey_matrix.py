@@ -24,7 +24,7 @@ from shoal.data import Corpus
 from shoal.errors import UserError
 from shoal.launcher.job_settings import settled
 from shoal.mixing.fit import Setting, traits_of, unfit
-from shoal.runtime.preparation.prepare import Prepared, prepare
+from shoal.preparation.prepare import Prepared, prepare
 from shoal.simulation.jobs import rehearse
 from shoal.utils import registry
 

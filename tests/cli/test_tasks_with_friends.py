@@ -13,15 +13,15 @@ import torch
 
 from cli.test_joining import Machine, gate, machines, started, until
 from cli.test_pooling import plan_of
+from club.test_manifest import hand_over
 from forks import Program
 from pacing import Gate
-from runtime.members.test_manifest import hand_over
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.core import loading
+from shoal.devices.heap import MEMBER_BYTES
 from shoal.planners import planning
-from shoal.runtime.preparation.prepare import prepare
-from shoal.utils.heap import MEMBER_BYTES
+from shoal.preparation.prepare import prepare
 from task_jobs import CASES, save_model
 
 __all__ = ["gate", "machines", "started"]

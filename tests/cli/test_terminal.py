@@ -24,16 +24,16 @@ MAY_WRITE = {
     "utils/terminal.py": "it escapes",
     "utils/console.py": "it escapes",
     "api/display.py": "it passes on what a launcher has printed",
-    "runtime/processes/managers/driver.py": "it passes on what a launcher has printed",
-    "runtime/processes/forkserver.py": "to a log",
-    "runtime/members/member.py": "to a log",
+    "processes/managers/driver.py": "it passes on what a launcher has printed",
+    "processes/forkserver.py": "to a log",
+    "club/member.py": "to a log",
     "analysis/predict/pretraining.py": "to its parent",
     "rewards/process.py": "to its parent",
     "simulation/lab/switch.py": "to its parent",
     "simulation/lab/enter.py": "in place of the program that it starts",
-    "dropin/replica.py": "no text of a user",
+    "wrapper/replica.py": "no text of a user",
     "analysis/report/progress.py": "JSON, which escapes",
-    "utils/hub_requests.py": "no text of a user",
+    "hub/hub_requests.py": "no text of a user",
 }
 NEEDS_ODD_FILE_NAMES = pytest.mark.skipif(sys.platform == "win32", reason="Windows forbids such names")
 

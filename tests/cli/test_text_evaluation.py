@@ -15,8 +15,8 @@ import transformers
 
 import shoal as api
 from cli.test_chat import RUN, load, succeeds
-from shoal.analysis.evaluation import texts
 from shoal.data.shards import surveying
+from shoal.evaluation import texts
 from task_jobs import save_model, write_job, write_records
 from text_models import TEXT, TOKENIZERS, plain_scores
 

@@ -15,8 +15,8 @@ import shoal as api
 from cli.test_joining import ALL_REDUCE, Machine, machines, node_a, started, until
 from cli.test_two_homes import stop, train_together, two_homes
 from forks import Program
+from shoal.club.reachability import Reach
 from shoal.errors import UserError
-from shoal.runtime.members.reachability import Reach
 from simulation.lab.conftest import own_labs
 
 pytestmark = pytest.mark.system

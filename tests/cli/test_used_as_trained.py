@@ -9,8 +9,8 @@ import transformers
 from huggingface_hub import ModelCard
 
 from shoal import job as jobs
+from shoal.export.export_files import first_in_the_way
 from shoal.models.gguf.modelfile import modelfile
-from shoal.runtime.export.export_files import first_in_the_way
 from task_jobs import QUESTIONS, save_model, tokenizer, write_records
 
 pytestmark = pytest.mark.system

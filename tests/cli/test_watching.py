@@ -14,7 +14,7 @@ import pytest
 import forks
 from shoal.cli.main import main
 from shoal.cli.watching import has_screen
-from shoal.runtime.preparation.prepare import prepare
+from shoal.preparation.prepare import prepare
 
 pytestmark = pytest.mark.system
 

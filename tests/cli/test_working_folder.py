@@ -6,7 +6,7 @@ import sys
 import pytest
 
 WITHOUT_FORKING = """
-from shoal.runtime.processes.forkserver import ForkServer
+from shoal.processes.forkserver import ForkServer
 ForkServer.start = lambda *_: None
 """
 

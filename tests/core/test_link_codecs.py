@@ -17,7 +17,7 @@ from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import load, recipes
 from shoal.planners import planning
-from shoal.runtime.preparation.defaults import open_defaults
+from shoal.preparation.defaults import open_defaults
 
 pytestmark = pytest.mark.system
 

@@ -15,9 +15,9 @@ from shoal.core.world_view import WorldView
 MEMBERS = [name for name in vars(World) if not name.startswith("_")]
 VIEWS = [
     "shoal.systems.hierarchical.islands:Islands",
-    "shoal.runtime.elastic.replicas.pending_transfers:_PatientWorld",
-    "shoal.runtime.elastic.shards.exchange:_Isolated",
-    "shoal.runtime.elastic.views:_Among",
+    "shoal.elastic.replicas.pending_transfers:_PatientWorld",
+    "shoal.elastic.shards.exchange:_Isolated",
+    "shoal.elastic.views:_Among",
     "shoal.systems.coflow.transfer_order:OrderedWorld",
 ]
 

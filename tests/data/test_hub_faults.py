@@ -18,7 +18,7 @@ from hubs import FIRST, Fault
 from shoal.data.hub_datasets import copies, names
 from shoal.data.hub_datasets.remote_files import RemoteFile
 from shoal.errors import UserError
-from shoal.utils import hub, hub_requests
+from shoal.hub import hub_requests, repositories
 
 pytestmark = pytest.mark.system
 WEIGHTS = random.Random(0).randbytes(5000)
@@ -35,7 +35,9 @@ def model(tmp_path, monkeypatch):
     monkeypatch.setattr("huggingface_hub.constants.DOWNLOAD_CHUNK_SIZE", 2000)
 
     def download():
-        assert (hub.snapshot("zoo/model", None, "weights", key="key") / "model.safetensors").read_bytes() == WEIGHTS
+        assert (
+            repositories.snapshot("zoo/model", None, "weights", key="key") / "model.safetensors"
+        ).read_bytes() == WEIGHTS
 
     with hubs.serving({FIRST: tmp_path}, tmp_path / "cache/hub", monkeypatch) as server:
         yield server, download

@@ -18,6 +18,7 @@ from pyarrow import parquet
 import hub_repositories
 import hubs
 from hub_repositories import parquet_files
+from shoal.club.shard_files import ShardFiles
 from shoal.core import loading
 from shoal.data import shards, sources
 from shoal.data.hub_datasets import listings, remote_files, remote_records
@@ -27,7 +28,6 @@ from shoal.data.shards import readers, surveying
 from shoal.data.shards.parts import Part, Reading
 from shoal.errors import Notice, UserError
 from shoal.job import load as load_job
-from shoal.runtime.members.shard_files import ShardFiles
 from shoal.utils import cancellation
 
 pytestmark = pytest.mark.system

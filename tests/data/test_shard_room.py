@@ -11,8 +11,8 @@ import pytest
 
 from sharded import shrink, write_texts
 from shoal import data
+from shoal.club import cache_space
 from shoal.data.shards import ShardedCorpus, indexing
-from shoal.runtime.members import cache_space
 from shoal.runtime.worker import RunFolder
 from shoal.utils import cache
 

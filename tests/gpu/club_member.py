@@ -8,9 +8,9 @@ from gpu import counting
 from shoal.core.plan import split
 from shoal.core.state import soundness
 from shoal.core.world import Work
+from shoal.elastic.replicas import bases
+from shoal.elastic.replicas.tuning import Tuner
 from shoal.mixing.capabilities import rounds_of
-from shoal.runtime.elastic.replicas import bases
-from shoal.runtime.elastic.replicas.tuning import Tuner
 from shoal.runtime.loop.epoch_loop import Training
 from shoal.runtime.step.step import Step
 from shoal.runtime.step.trainer import Trainer

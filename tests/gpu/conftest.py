@@ -11,9 +11,8 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-import dropin.loops
-from dropin.loops import Loops
 from runtime.worker.conftest import job_file
+from wrapper.loops import Loops
 
 __all__ = ["job_file"]
 
@@ -47,6 +46,6 @@ def cards(card: str) -> list[str]:
 def loops() -> Iterator[Loops]:
     crowd = Loops()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(dropin.loops, "PATIENCE", 240.0)  # kernels may have to be compiled
+        patch.setattr("wrapper.loops.PATIENCE", 240.0)  # kernels may have to be compiled
         yield crowd
     crowd.close()

@@ -22,10 +22,12 @@ from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
 from gpu import stand_in
-from shoal.models import compact, hugging_face, lean, lora, pretraining, quantize
+from shoal.devices.torch_private import DispatchMode, without_dispatch_modes
+from shoal.models import hugging_face, lean, pretraining
+from shoal.models.adapters import lora
+from shoal.models.frozen import compact, quantize
 from shoal.models.lean import norm
 from shoal.models.losses import next_token
-from shoal.utils.torch_private import DispatchMode, without_dispatch_modes
 
 RANK = 16
 PRODUCTS = {"mm", "addmm", "bmm"}

@@ -13,12 +13,12 @@ import torch
 from torch import nn
 
 from gpu import counting, stand_in
-from runtime.worlds.clusters import flat
 from shoal.core.state import Gate, make_blocks, plan_blocks
 from shoal.core.world import Owners, World
 from shoal.mixing import Context, adaptive
-from shoal.mixing.agreed import AGREED
+from shoal.mixing.deltas.agreed import AGREED
 from shoal.simulation.virtual.simulation import Simulation
+from worlds.clusters import flat
 
 ROUNDS = 3
 

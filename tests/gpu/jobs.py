@@ -7,10 +7,10 @@ from pathlib import Path
 
 import torch
 
-from dropin.loops import Loops
 from runtime.worker.programs import Train
 from shoal.runtime.worker import Outcome
-from shoal.runtime.worlds.process import run_process
+from shoal.worlds.process import run_process
+from wrapper.loops import Loops
 
 PATIENT = {"peer_deadline": 60.0, "wait_deadline": 120.0, "start_deadline": 120.0}
 """A GPU takes its time when it is first used, and the longer the more processes share it."""

@@ -1,6 +1,6 @@
 """A GPU that does what it is asked as late as it may, and in any order that it may.
 
-It has the face of `shoal.utils.gpu.Gpu`, and its memory is the host's. Streams are queues; nothing in them happens
+It has the face of `shoal.devices.gpu.Gpu`, and its memory is the host's. Streams are queues; nothing in them happens
 before
 somebody waits for it, but for what chance lets happen before. So a copy that nobody waited for, or that was asked for
 too soon, or a buffer that is used again too soon, shows as a wrong value.

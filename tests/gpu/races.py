@@ -94,7 +94,7 @@ class WatchedEvent:
 
 
 class WatchedGpu:
-    """The face of `shoal.utils.gpu.Gpu`."""
+    """The face of `shoal.devices.gpu.Gpu`."""
 
     device = CARD
     card = "watched"

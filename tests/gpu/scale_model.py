@@ -25,23 +25,26 @@ from torch.utils._python_dispatch import _disable_current_modes
 
 from gpu import stand_in, streams, typical
 from gpu.ledger import Ledger
+from shoal.club import needs
 from shoal.cluster import cards
 from shoal.compress import _device
 from shoal.core import costs, rows
 from shoal.core.graph import fake_tensors
 from shoal.core.state import checkpoint, packing, transfer
+from shoal.devices import gpu, hardware, kernels
+from shoal.devices.torch_private import DispatchMode
 from shoal.inference import answer_memory
 from shoal.job import job as jobs
 from shoal.memory import _place, _saved
-from shoal.mixing import _delta_messages, _undo_log, agreed
-from shoal.models import batching, quantize, stored, weight_files
+from shoal.mixing.deltas import agreed, messages, undo_log
+from shoal.models import weight_files
+from shoal.models.frozen import quantize, stored
+from shoal.models.generation import batching
 from shoal.models.lean import head
-from shoal.planners import overhead
+from shoal.planners.memory import overhead
 from shoal.runtime.loop import run
 from shoal.runtime.loop.epoch_loop import Training
-from shoal.runtime.members import needs
-from shoal.utils import cgroups, devices, gpu, kernels
-from shoal.utils.torch_private import DispatchMode
+from shoal.utils import cgroups
 
 NARROWER = 16
 SHALLOWER = 6
@@ -95,9 +98,9 @@ _SIZES = {
     cgroups: ["MACOS_BYTES"],
     costs: ["MAPPED_BYTES"],
     packing: ["MEMORY_BYTES"],
-    _undo_log: ["LARGE_MODEL"],
+    undo_log: ["LARGE_MODEL"],
     run: ["LARGE_BYTES"],
-    devices: ["WSL_PINNED_BYTES"],
+    hardware: ["WSL_PINNED_BYTES"],
     fake_tensors: ["LARGE_BYTES"],
     local: ["MAIN_STEP_BYTES"],
     needs: ["MODEST_BYTES", "SMALL_GPU_BYTES"],
@@ -106,7 +109,7 @@ _SIZES = {
 _MATRICES = {
     agreed: ["SLAB"],
     transfer: ["CHUNK"],
-    _delta_messages: ["BATCH_ELEMENTS"],
+    messages: ["BATCH_ELEMENTS"],
     stored: ["GPU_TILE"],
     weight_files: ["SLICE"],
 }
@@ -144,9 +147,9 @@ def install(name, scale=SCALE):
     stand_in.rules.on_first_use = load_driver
     cgroups.memory_bytes = lambda: 1e9 * machine.main_gb / scale
     cgroups.free_memory_bytes = lambda: 1e9 * machine.free_gb / scale
-    devices.system = SimpleNamespace(IS_WINDOWS=machine.system == "Windows", is_wsl=lambda: machine.system == "WSL")
+    hardware.system = SimpleNamespace(IS_WINDOWS=machine.system == "Windows", is_wsl=lambda: machine.system == "WSL")
     if machine.is_mac:
-        _replace(devices, "shares_host_memory", lambda kind: kind == stand_in.KIND)
+        _replace(hardware, "shares_host_memory", lambda kind: kind == stand_in.KIND)
     else:
         _compute_like_cuda()
         _compile_like_cuda()
@@ -205,7 +208,7 @@ def _replace(module, name, value):
 
 def _compute_like_cuda():
     """Attention stores no scores, rows are not padded, and one kernel dequantises."""
-    _replace(devices, "stores_attention_scores", lambda kind: False)
+    _replace(hardware, "stores_attention_scores", lambda kind: False)
     _replace(kernels, "rounded_rows", lambda device, count: count)
     _libraries.append(library := torch.library.Library("aten", "IMPL"))
     for key in ("PrivateUse1", "AutogradPrivateUse1"):

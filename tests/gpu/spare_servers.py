@@ -16,8 +16,8 @@ from typing import Any
 
 from shoal.analysis.doctor import training
 from shoal.launcher.internal import running
-from shoal.runtime.processes import recovery
-from shoal.runtime.processes.forkserver import ForkServer
+from shoal.processes import recovery
+from shoal.processes.forkserver import ForkServer
 
 
 def _servers(count: int) -> list[ForkServer]:

@@ -38,7 +38,7 @@ from torch import Tensor, UntypedStorage
 from torch.utils import backend_registration
 
 from gpu.ledger import Ledger
-from shoal.utils import gpu
+from shoal.devices import gpu
 
 KIND = "standin"
 MEMORY_BYTES = 8 << 30

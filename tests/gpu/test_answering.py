@@ -8,15 +8,17 @@ import torch
 import transformers
 
 from miniatures import adapted
+from shoal.devices import hardware
 from shoal.errors import Notice, UserError
 from shoal.inference import local_model
 from shoal.inference.answer_weights import Use, choose_placement
 from shoal.job import Job
 from shoal.models import hugging_face
-from shoal.models.compact import compact, half_matrices
-from shoal.models.decoding import Decoder, ModelInterface, Prompt
-from shoal.utils import cgroups, devices, placeholders
-from shoal.utils.tensors import mark_base_weight
+from shoal.models.frozen.compact import compact, half_matrices
+from shoal.models.generation.decoding import Decoder, ModelInterface, Prompt
+from shoal.tensors import placeholders
+from shoal.tensors.storage import mark_base_weight
+from shoal.utils import cgroups
 
 CPU = torch.device("cpu")
 
@@ -58,7 +60,7 @@ def test_a_model_that_overflows_answers_in_float32(load):
 
 
 def test_a_full_gpu_is_reported(load, monkeypatch):
-    monkeypatch.setattr(devices, "gpus", lambda: [devices.GpuInfo("full", 1000.0)])
+    monkeypatch.setattr(hardware, "gpus", lambda: [hardware.GpuInfo("full", 1000.0)])
     with pytest.warns(Notice, match="answering on the CPU: no GPU has room.*close other programs"):
         load(float16=False)
 
@@ -78,8 +80,8 @@ def test_the_cache_of_bounded_passes_is_in_16_bits():
 @pytest.fixture
 def on_gpu(monkeypatch):
     """A model that the CPU computes within the layout of a GPU."""
-    monkeypatch.setattr(devices, "gpus", lambda: [devices.GpuInfo("roomy", 4e6, kind="cpu")])
-    monkeypatch.setattr(devices, "with_free_memory", lambda gpu: gpu)
+    monkeypatch.setattr(hardware, "gpus", lambda: [hardware.GpuInfo("roomy", 4e6, kind="cpu")])
+    monkeypatch.setattr(hardware, "with_free_memory", lambda gpu: gpu)
 
 
 @pytest.mark.filterwarnings("ignore::shoal.errors.Notice")
@@ -134,8 +136,8 @@ def eight_billion(tmp_path_factory):
     ],
 )
 def test_an_8b_model_answers_on_typical_machines(eight_billion, monkeypatch, card_gb, main_gb, use, frozen, streams):
-    monkeypatch.setattr(devices, "gpus", lambda: [devices.GpuInfo("card", card_gb * 1e9, bfloat16=True)])
-    monkeypatch.setattr(devices, "with_free_memory", lambda gpu: gpu)
+    monkeypatch.setattr(hardware, "gpus", lambda: [hardware.GpuInfo("card", card_gb * 1e9, bfloat16=True)])
+    monkeypatch.setattr(hardware, "with_free_memory", lambda gpu: gpu)
     monkeypatch.setattr(cgroups, "memory_bytes", lambda: main_gb * 1e9)
     monkeypatch.setattr(cgroups, "free_memory_bytes", lambda: (main_gb - 2) * 1e9)
     tables = {"run": {"precision": "bfloat16"}, "model": {"adapt": {"name": "lora"}}, "data": {"sequence": 576}}

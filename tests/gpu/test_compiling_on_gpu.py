@@ -9,10 +9,10 @@ import torch
 
 from shoal.core.compiling import compile_blocks
 from shoal.core.graph.modules.recomputing import recomputing
+from shoal.devices.gpu import autocast
 from shoal.models import lean
 from shoal.models.losses import next_token
 from shoal.models.pretraining import lfm2
-from shoal.utils.gpu import autocast
 
 pytestmark = [pytest.mark.system, pytest.mark.gpu, pytest.mark.timeout(600)]
 

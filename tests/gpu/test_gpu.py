@@ -1,4 +1,4 @@
-"""What `shoal.utils.gpu` asks of a real GPU, and copies through page-locked memory."""
+"""What `shoal.devices.gpu` asks of a real GPU, and copies through page-locked memory."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import time
 import pytest
 import torch
 
+from shoal.devices.gpu import Gpu, Number, total
 from shoal.transport.staging import Staging
-from shoal.utils.gpu import Gpu, Number, total
 
 pytestmark = pytest.mark.gpu
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from dropin.loops import Loops
 from gpu.jobs import loss, train
 from runtime.worker.networks import NET
+from wrapper.loops import Loops
 
 pytestmark = [pytest.mark.system, pytest.mark.gpu]
 

@@ -18,13 +18,14 @@ import tiny_llama
 from miniatures import BATCH, VOCAB, adapted, loss_and_gradients, miniature, saved_by
 from shoal import cluster as clusters
 from shoal.core.checks.machines import DeviceTrial
+from shoal.devices import kernels
 from shoal.job import Job
-from shoal.models import lean, stored
-from shoal.models.compact import compact
+from shoal.models import lean
+from shoal.models.frozen import stored
+from shoal.models.frozen.compact import compact
+from shoal.models.frozen.stored import Stored
 from shoal.models.lean import attention, head, norm
-from shoal.models.stored import Stored
 from shoal.planners import planning
-from shoal.utils import kernels
 
 _IDS = torch.randint(VOCAB, (1, 41), generator=torch.Generator().manual_seed(0))
 PACKED = (_IDS[:, :-1], _IDS[:, 1:], torch.cat([torch.arange(17), torch.arange(23)])[None])
@@ -109,7 +110,7 @@ def test_a_plan_for_a_mac_counts_the_attention_scores(tmp_path: Path) -> None:
 def test_importing_bitsandbytes_downloads_no_kernel(tmp_path: Path) -> None:
     (tmp_path / "kernels.py").write_text("def get_kernel(): open('downloaded', 'w')")
     (tmp_path / "bitsandbytes.py").write_text("open('imported', 'w'); import kernels; kernels.get_kernel()")
-    program = "from shoal.utils.kernels import import_bitsandbytes; import_bitsandbytes(); import kernels"
+    program = "from shoal.devices.kernels import import_bitsandbytes; import_bitsandbytes(); import kernels"
     assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=120, check=False).returncode == 0
     assert (tmp_path / "imported").exists() and not (tmp_path / "downloaded").exists()
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from dropin.loops import Loops
 from gpu.jobs import loss, train
+from wrapper.loops import Loops
 
 pytestmark = [pytest.mark.system, pytest.mark.gpu]
 

@@ -9,7 +9,6 @@ import pytest
 import torch
 from torch import nn
 
-from dropin.loops import WAITS, Loops
 from gpu.places import CARD
 from gpu.races import WatchedGpu, watched
 from runtime.worker.programs import Train
@@ -17,7 +16,8 @@ from shoal import DecentralizedDataParallel
 from shoal import cluster as clusters
 from shoal.job import load
 from shoal.planners import planning
-from shoal.runtime.worlds.process import run_process
+from shoal.worlds.process import run_process
+from wrapper.loops import WAITS, Loops
 
 
 def train(rank: int, job: Path, overrides: tuple[str, ...]) -> list[str]:

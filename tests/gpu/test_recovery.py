@@ -17,7 +17,7 @@ import tiny_llama
 from cli.test_joining import Machine, machines, started, until
 from gpu.test_stand_in import INSTALL
 from shoal.core.plan import Plan
-from shoal.utils.heap import MEMBER_BYTES
+from shoal.devices.heap import MEMBER_BYTES
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 

@@ -12,12 +12,12 @@ from gpu.test_recovery import finetune
 from shoal import cluster as clusters
 from shoal.core.plan import Plan, Segment
 from shoal.core.rows import row_of_samples
+from shoal.devices import kernels
 from shoal.job import Job
 from shoal.models.lean import causal
 from shoal.planners import planning
 from shoal.runtime.step import pipeline
 from shoal.simulation.jobs import rehearse
-from shoal.utils import kernels
 
 pytestmark = pytest.mark.system
 

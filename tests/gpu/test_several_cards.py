@@ -10,18 +10,18 @@ import pytest
 
 from gpu import typical
 from resumed_jobs import mark_as_saved, repeated_finetuning
+from shoal.club.fitting import TooSmall, fitted, helpful_gpus
 from shoal.cluster.cards import CARDS, Card
 from shoal.core import resolution
 from shoal.core.plan import Plan
+from shoal.devices import hardware
+from shoal.elastic.layout import is_pooled
 from shoal.errors import Notice, UserError
-from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.members.fitting import TooSmall, fitted, helpful_gpus
-from shoal.runtime.preparation import finetuning, job_writing, slots
-from shoal.runtime.preparation.gpu_choice import with_launch_times
-from shoal.runtime.preparation.own_plans import predicted_step_s
-from shoal.runtime.preparation.prepare import prepare
-from shoal.runtime.preparation.resources import Resources
-from shoal.utils import devices
+from shoal.preparation import finetuning, job_writing, slots
+from shoal.preparation.gpu_choice import with_launch_times
+from shoal.preparation.own_plans import predicted_step_s
+from shoal.preparation.prepare import prepare
+from shoal.preparation.resources import Resources
 
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("several cards"), pytest.mark.filterwarnings("ignore")]
 
@@ -42,7 +42,7 @@ def inputs(tmp_path_factory):
     typical.write_records(folder / "records.jsonl", 200)
     with resolution.resolving(), pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
-        patch.delenv(devices.CHOICE, raising=False)
+        patch.delenv(hardware.CHOICE, raising=False)
         patch.setattr(resolution, "end", lambda: None)
         yield
 
@@ -174,7 +174,7 @@ def test_a_faster_card_takes_more_samples_and_a_listed_card_is_never_left_out(mo
     machine = machine_with("RTX 3060", "RTX 4090")
     assert used_cards(finetune(machine)) == ["card-1"]
     assert used_cards(finetune(machine, workers=1)) == ["card-1"]
-    monkeypatch.setenv(devices.CHOICE, "cuda:0,1")
+    monkeypatch.setenv(hardware.CHOICE, "cuda:0,1")
     run = finetune(machine)
     check_fits(machine, run.cluster, run.plan)
     assert run.job.model.adapt.frozen == "nf4"

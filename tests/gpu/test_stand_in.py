@@ -19,7 +19,7 @@ from miniatures import miniature
 from shoal import cluster as clusters
 from shoal.job import load
 from shoal.planners import planning
-from shoal.runtime.processes.logs import read_events
+from shoal.processes.logs import read_events
 from shoal.runtime.worker import Report
 from shoal.simulation.jobs import rehearse
 from soak import some
@@ -114,7 +114,7 @@ def test_a_job_has_the_loss_of_cpus(home: Path, kind: str) -> None:
 
 
 REFUSING = f"""{INSTALL}
-from shoal.utils.gpu import SerialGpu
+from shoal.devices.gpu import SerialGpu
 sizes = []
 
 def lock(self, tensor):
@@ -193,7 +193,7 @@ def test_a_device_that_loses_overlapped_transfers_trains_without_them() -> None:
 import torch
 from shoal.job import Job
 from shoal.memory import _shuttle
-from shoal.runtime.processes.self_test import secure
+from shoal.processes.self_test import secure
 from shoal.utils import kernels
 
 job = Job.model_validate(dict(model=dict(args=dict(layers=1, width=16, heads=1)), optimizer=dict(name="muon")))
@@ -253,10 +253,10 @@ def test_the_stand_in_is_strict_and_merging_waits_for_it_twice() -> None:
     program = f"""{INSTALL}
 import pytest, torch
 from concurrent.futures import ThreadPoolExecutor
-from shoal.dropin.wrapper import _device_of
+from shoal.wrapper.wrapper import _device_of
 from shoal.errors import UserError
 from shoal.mixing._merge import rda
-from shoal.utils.gpu import gpu_of
+from shoal.devices.gpu import gpu_of
 
 x = torch.ones(3).to("standin")
 for wrong in (lambda: x + torch.ones(3), x.numpy, x.double, lambda: ThreadPoolExecutor().submit(x.sum).result()):

@@ -14,10 +14,10 @@ import torch
 
 from gpu.jobs import PATIENT, STEPS
 from runtime.worker.programs import Train
-from runtime.worlds.processes import Crowd
-from runtime.worlds.test_process_failures import arrive, lost
 from shoal.core.world import Tag, Work, World, dense
-from shoal.runtime.worlds.fast_links import Site
+from shoal.worlds.fast_links import Site
+from worlds.processes import Crowd
+from worlds.test_process_failures import arrive, lost
 
 pytestmark = [pytest.mark.system, pytest.mark.gpu]
 

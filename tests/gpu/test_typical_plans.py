@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 from gpu import typical
+from shoal.club.fitting import TooSmall, fitted
+from shoal.club.needs import needs_text
 from shoal.cluster import cards
 from shoal.core import loading, resolution
 from shoal.core.graph.fake_tensors import has_fake_parameters
@@ -18,20 +20,18 @@ from shoal.core.rows import passes_per_step
 from shoal.core.streaming import has_lean_state, offloads_weights
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.planners._estimate import estimate
 from shoal.planners._protocol import Draft as PlanDraft
 from shoal.planners._protocol import Stage
-from shoal.runtime.members.fitting import TooSmall, fitted
-from shoal.runtime.members.needs import needs_text
-from shoal.runtime.preparation import finetuning, holding, slots
-from shoal.runtime.preparation.arrangement import Replica
-from shoal.runtime.preparation.checked_plans import fit_checked
-from shoal.runtime.preparation.choices.draft import Draft
-from shoal.runtime.preparation.defaults import open_defaults
-from shoal.runtime.preparation.precision import with_members_precision, with_precision
-from shoal.runtime.preparation.pretraining import scaling
-from shoal.runtime.preparation.pretraining import settings as pretraining
-from shoal.runtime.preparation.resources import LAUNCHER_BYTES
+from shoal.planners.costs.estimate import estimate
+from shoal.preparation import finetuning, holding, slots
+from shoal.preparation.arrangement import Replica
+from shoal.preparation.checked_plans import fit_checked
+from shoal.preparation.choices.draft import Draft
+from shoal.preparation.defaults import open_defaults
+from shoal.preparation.precision import with_members_precision, with_precision
+from shoal.preparation.pretraining import scaling
+from shoal.preparation.pretraining import settings as pretraining
+from shoal.preparation.resources import LAUNCHER_BYTES
 from shoal.utils import registry
 from shoal.utils.files import Source
 from shoal.utils.units import whole_count

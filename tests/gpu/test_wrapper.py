@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import torch
 
-from dropin.loops import Loops
 from gpu.wrapping import Learned, with_ddp, wrapped
+from wrapper.loops import Loops
 
 pytestmark = [pytest.mark.system, pytest.mark.gpu]
 

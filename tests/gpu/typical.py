@@ -11,9 +11,10 @@ import tokenizers
 import transformers
 
 from shoal.cluster.cards import Card, find_card
-from shoal.runtime.preparation import slots
-from shoal.utils import cgroups, devices
-from shoal.utils.devices import GpuInfo
+from shoal.devices import hardware
+from shoal.devices.hardware import GpuInfo
+from shoal.preparation import slots
+from shoal.utils import cgroups
 
 CARD_FREE = 0.93
 """The rest of a card's memory is the driver's and the screen's."""
@@ -123,9 +124,9 @@ def on(machine):
         patch.setattr(cgroups, "memory_bytes", lambda: 1e9 * machine.main_gb)
         patch.setattr(cgroups, "free_memory_bytes", lambda: 1e9 * machine.free_gb)
         patch.setattr(slots, "gpus", lambda: machine.gpus)
-        patch.setattr(slots, "with_free_memory", devices.with_free_memory.__wrapped__)
+        patch.setattr(slots, "with_free_memory", hardware.with_free_memory.__wrapped__)
         if not machine.is_mac:
-            patch.setattr(devices, "_free_bytes", lambda gpu: machine.card_free * gpu.memory_bytes)
+            patch.setattr(hardware, "_free_bytes", lambda gpu: machine.card_free * gpu.memory_bytes)
         yield
 
 

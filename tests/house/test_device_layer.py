@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 SOURCE = Path(__file__).parents[2] / "src" / "shoal"
-LAYER = {"utils/devices.py", "utils/gpu.py", "utils/kernels.py"}
+LAYER = {"devices/hardware.py", "devices/gpu.py", "devices/kernels.py"}
 NCCL = {"transport/engines.py"}
 """NCCL is CUDA's own."""
 BACKEND = re.compile(

@@ -12,8 +12,8 @@ import typer
 
 from shoal import DecentralizedDataParallel, schedule
 from shoal.cli.main import app
-from shoal.runtime.worlds.settings import WorldKeywords
 from shoal.utils import registry
+from shoal.worlds.settings import WorldKeywords
 
 FOLDER = Path(__file__).parents[2] / "docs" / "reference"
 GENERATOR = runpy.run_path(str(FOLDER / "generate.py"))

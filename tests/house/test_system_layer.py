@@ -12,9 +12,9 @@ from shoal.utils import system
 SOURCE = Path(__file__).parents[2] / "src" / "shoal"
 LINUX_ONLY = (
     "simulation/lab/",
-    "runtime/processes/managers/",
-    "runtime/processes/forkserver.py",
-    "utils/heap.py",
+    "processes/managers/",
+    "processes/forkserver.py",
+    "devices/heap.py",
     "utils/prctl.py",
 )
 POSIX = re.compile(

@@ -13,8 +13,8 @@ import torch
 from torch import nn
 
 ROOT = Path(__file__).parent.parent.parent
-MODULE = ROOT / "src" / "shoal" / "utils" / "torch_private.py"
-TRANSFORMERS_MODULE = MODULE.with_name("transformers_private.py")
+MODULE = ROOT / "src" / "shoal" / "devices" / "torch_private.py"
+TRANSFORMERS_MODULE = ROOT / "src" / "shoal" / "hub" / "transformers_private.py"
 
 
 def is_private(name: str) -> bool:
@@ -86,7 +86,7 @@ def test_private_uses_are_found(source: str, found: list[str]) -> None:
 def test_no_other_module_uses_a_private_torch_api() -> None:
     files = [file for file in sorted((ROOT / "src").rglob("*.py")) if file != MODULE]
     found = [f"{f.relative_to(ROOT)}:{line}: {name}" for f in files for line, name in private_uses(f.read_bytes())]
-    assert not found, "use or extend shoal.utils.torch_private:\n" + "\n".join(found)
+    assert not found, "use or extend shoal.devices.torch_private:\n" + "\n".join(found)
 
 
 def test_no_other_module_uses_the_private_names_of_transformers() -> None:
@@ -107,6 +107,6 @@ def test_every_name_of_the_module_is_tested(module: Path) -> None:
                 names.add(name)
             case ast.ImportFrom(names=aliases):
                 names |= {alias.name for alias in aliases if alias.asname == alias.name}
-    tests = ast.parse((ROOT / "tests" / "utils" / f"test_{module.name}").read_bytes())
+    tests = ast.parse((ROOT / "tests" / module.parent.name / f"test_{module.name}").read_bytes())
     tested = {node.attr for node in ast.walk(tests) if isinstance(node, ast.Attribute)}
     assert names and sorted(name for name in names - tested if not is_private(name)) == []

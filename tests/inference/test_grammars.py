@@ -14,7 +14,7 @@ from shoal.data.chat.tool_calls import ToolCall
 from shoal.data.tokenizer import load_tokenizer
 from shoal.data.turns import Conversation
 from shoal.inference.serving.requests import chat_request
-from shoal.models.sampling import Answer, TokenSampler, draw_tokens
+from shoal.models.generation.sampling import Answer, TokenSampler, draw_tokens
 
 pytestmark = [pytest.mark.system, pytest.mark.parametrize("style", STYLES)]
 QUESTION = {"role": "user", "content": "Which fish?"}

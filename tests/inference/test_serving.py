@@ -20,10 +20,10 @@ from shoal.data.chat import load_template
 from shoal.data.tokenizer import Bytes, load_tokenizer
 from shoal.errors import LACKS_MEMBERS, UserError
 from shoal.inference.serving import grammars, listening, scheduler, server
-from shoal.models.sampling import Prompt
+from shoal.models.generation.sampling import Prompt
+from shoal.processes.answerer import Answerer
+from shoal.processes.mailbox import NoAnswer
 from shoal.runtime.loop.chat_session import Reply
-from shoal.runtime.processes.answerer import Answerer
-from shoal.runtime.processes.mailbox import NoAnswer
 from shoal.utils import grammar_trial
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore:deprecated")]  # the client calls completions so

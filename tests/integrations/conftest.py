@@ -1,5 +1,5 @@
 """The process pool of the wrapper's tests."""
 
-from dropin.conftest import loops
+from wrapper.conftest import loops
 
 __all__ = ["loops"]

@@ -12,12 +12,12 @@ from accelerate.state import AcceleratorState
 from torch import Tensor, distributed, nn
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
-from dropin.loops import WAITS
-from dropin.oracles import destroy_process_group
 from shoal.errors import UserError
 from shoal.integrations.hugging_face import decentralized, prepare
 from shoal.topology import matrix
 from shoal.utils import registry
+from wrapper.loops import WAITS
+from wrapper.oracles import destroy_process_group
 
 transformers.logging.set_verbosity_error()
 STEPS, PARTS, RATE, NORM = 6, 2, 1e-2, 0.5

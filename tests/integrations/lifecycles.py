@@ -20,11 +20,11 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from safetensors.torch import load_file
 from torch.utils.data import DataLoader
 
-from dropin.loops import WAITS
-from dropin.oracles import Values, values
 from integrations import hf_loops, lightning_loops
 from shoal.integrations.hugging_face import decentralized, prepare
 from shoal.integrations.lightning import ShoalStrategy
+from wrapper.loops import WAITS
+from wrapper.oracles import Values, values
 
 STEPS, EVERY, BEST = 6, 2, 4
 Settings = dict[str, Any] | None

@@ -15,11 +15,11 @@ from lightning.pytorch.plugins import MixedPrecision
 from torch import Tensor, distributed, nn
 from torch.utils.data import DataLoader
 
-from dropin.loops import WAITS
-from dropin.user_loops import net
 from shoal.integrations.lightning import ShoalStrategy
 from shoal.topology import matrix
 from shoal.utils import registry
+from wrapper.loops import WAITS
+from wrapper.user_loops import net
 
 logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
 logging.getLogger("lightning.fabric").setLevel(logging.ERROR)

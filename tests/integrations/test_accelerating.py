@@ -18,14 +18,14 @@ import peft
 import transformers
 from safetensors.torch import load_file
 
-from dropin import oracles
-from dropin.loops import WAITS, Loops
-from dropin.oracles import Values, assert_close, distance, mean_of, run, values
 from integrations import hf_loops
 from shoal import DecentralizedDataParallel
 from shoal.errors import UserError
 from shoal.integrations import wrapping
 from shoal.integrations.hugging_face import decentralized, prepare
+from wrapper import oracles
+from wrapper.loops import WAITS, Loops
+from wrapper.oracles import Values, assert_close, distance, mean_of, run, values
 
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("frameworks")]
 

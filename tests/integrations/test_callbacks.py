@@ -14,11 +14,11 @@ pytest.importorskip("lightning")
 from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import BackboneFinetuning, EMAWeightAveraging, ModelCheckpoint, ModelPruning
 
-from dropin.loops import Loops
-from dropin.oracles import Values, assert_close, distance, mean_of, run, values
 from integrations import hf_loops
 from integrations.lifecycles import Settings, lightning_loaders, lightning_trainer
 from integrations.lightning_loops import Module
+from wrapper.loops import Loops
+from wrapper.oracles import Values, assert_close, distance, mean_of, run, values
 
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("frameworks")]
 

@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 import forks
-from dropin.loops import Loops, example
 from shoal.data.tokenizer import save_bytes
+from wrapper.loops import Loops, example
 
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("frameworks")]
 

@@ -11,10 +11,10 @@ import torch
 pytest.importorskip("accelerate")
 pytest.importorskip("transformers")
 
-from dropin.loops import Loops
-from dropin.runners import apart
 from integrations import hf_loops
 from integrations.hf_loops import STEPS, Values
+from wrapper.loops import Loops
+from wrapper.runners import apart
 
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("frameworks")]
 

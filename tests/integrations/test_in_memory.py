@@ -14,7 +14,7 @@ from shoal.core import loading
 from shoal.data.tasks.images import decode_image
 from shoal.errors import Notice, UserError
 from shoal.integrations import in_memory
-from shoal.runtime.preparation import finetuning
+from shoal.preparation import finetuning
 from task_jobs import save_model
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore:data. ")]

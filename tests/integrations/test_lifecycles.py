@@ -11,10 +11,10 @@ import torch
 pytest.importorskip("accelerate")
 pytest.importorskip("lightning")
 
-from dropin.loops import Loops
-from dropin.oracles import assert_close, distance, mean_of, recorded_warnings, run
 from integrations import lifecycles
 from integrations.lifecycles import BEST, EVERY, STEPS, Record
+from wrapper.loops import Loops
+from wrapper.oracles import assert_close, distance, mean_of, recorded_warnings, run
 
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("frameworks")]
 

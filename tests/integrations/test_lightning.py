@@ -10,10 +10,10 @@ import torch
 
 pytest.importorskip("lightning")
 
-from dropin.loops import Loops
-from dropin.runners import apart
 from integrations import lightning_loops
 from integrations.lightning_loops import EPOCHS, STEPS, Values
+from wrapper.loops import Loops
+from wrapper.runners import apart
 
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("frameworks")]
 

@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from shoal.devices import hardware
+from shoal.devices.gpu import Gpu
 from shoal.memory import _place
 from shoal.memory._place import Disk, Host
 from shoal.memory._saved import Offloading
-from shoal.utils import devices
-from shoal.utils.gpu import Gpu
 
 WIDTH = 64
 LAYERS = 6
@@ -115,10 +115,10 @@ def test_after_a_refusal_nothing_more_is_pinned_and_some_is_released():
 
 @pytest.mark.parametrize(("system", "expected"), [("Linux", float("inf")), ("Windows", 12.8e9), ("WSL", 2**29)])
 def test_windows_and_wsl_have_a_budget(monkeypatch, system, expected):
-    monkeypatch.setattr(devices.system, "IS_WINDOWS", system == "Windows")
-    monkeypatch.setattr(devices.system, "is_wsl", lambda: system == "WSL")
-    monkeypatch.setattr(devices.cgroups, "memory_bytes", lambda: 32e9)
-    assert devices.pinnable_bytes() == expected
+    monkeypatch.setattr(hardware.system, "IS_WINDOWS", system == "Windows")
+    monkeypatch.setattr(hardware.system, "is_wsl", lambda: system == "WSL")
+    monkeypatch.setattr(hardware.cgroups, "memory_bytes", lambda: 32e9)
+    assert hardware.pinnable_bytes() == expected
 
 
 def test_what_exceeds_the_budget_is_neither_pinned_nor_copied(monkeypatch):

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import forks
-from shoal.utils.heap import build_data_bytes
+from shoal.devices.heap import build_data_bytes
 
 JOB = """
 name = "large"

@@ -10,7 +10,7 @@ from shoal.core.state.block import step_each
 from shoal.core.state.layout import plan_blocks
 from shoal.core.state.storage import LeanHome
 from shoal.core.world import Owners
-from shoal.utils.torch_private import TO_COPY, DispatchMode
+from shoal.devices.torch_private import TO_COPY, DispatchMode
 
 VOCAB = 11
 FORMS = ["lean", {"name": "lean", "offload_weights": True}]

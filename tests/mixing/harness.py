@@ -21,7 +21,6 @@ from numpy.typing import NDArray
 from pydantic import BaseModel
 from torch import Tensor, nn
 
-from runtime.worlds.clusters import flat
 from shoal.core.plan import BlockSpec
 from shoal.core.state import Block, Gate, Watch, make_blocks, plan_blocks
 from shoal.core.state.snapshot import capture, restore
@@ -32,6 +31,7 @@ from shoal.mixing.gossip import Gossip
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.topology import Topology
 from shoal.utils.registry import NoOptions, strategy
+from worlds.clusters import flat
 
 Array = NDArray[np.float64]
 SHAPES = {"a": (3, 2), "b": (4,), "c": (2, 1, 2)}

@@ -14,7 +14,6 @@ from torch import Tensor, nn
 import reference
 from core.state.building import specs_of
 from mixing.harness import Array, Problem, Setting, adamw, sgd, train
-from runtime.worlds.clusters import flat
 from shoal.core.state import Block, Gate, Watch, make_blocks
 from shoal.core.world import Owners, Work, World
 from shoal.errors import Diverged
@@ -24,6 +23,7 @@ from shoal.mixing.none import Alone
 from shoal.simulation.virtual.faults import Delay, Jitter
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.registry import NoOptions
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from shoal.errors import BadMessage
-from shoal.mixing._bounds import Bounds, size_of
 from shoal.mixing._guard import Guard
+from shoal.mixing.deltas.bounds import Bounds, size_of
 
 EIGHT = dict.fromkeys("abcdefgh", 1.0)
 

@@ -11,11 +11,12 @@ from mixing import harness
 from mixing.harness import Problem, Setting, lied_to, train
 from shoal.core.world import Payload
 from shoal.errors import BadMessage, Late
-from shoal.mixing import _flat, adaptive
-from shoal.mixing._delta_owners import bundle_of, chunks_of, piece_of
-from shoal.mixing._flattening import flattened
-from shoal.mixing._undo_log import Corrections
-from shoal.mixing.group_rule import lr_factor
+from shoal.mixing import adaptive
+from shoal.mixing.deltas import flat_range
+from shoal.mixing.deltas.group_rule import lr_factor
+from shoal.mixing.deltas.orthogonalisation import flattened
+from shoal.mixing.deltas.owners import bundle_of, chunks_of, piece_of
+from shoal.mixing.deltas.undo_log import Corrections
 from shoal.simulation.virtual.faults import Leave
 
 BLOCK = 512
@@ -192,7 +193,7 @@ def test_rounds_in_slabs_give_the_same_bits(options, monkeypatch):
         return train(Problem(3, equal_start=True), setting).xs
 
     whole = parameters()
-    monkeypatch.setattr(_flat, "SLAB", 2 * BLOCK)
+    monkeypatch.setattr(flat_range, "SLAB", 2 * BLOCK)
     np.testing.assert_array_equal(parameters(), whole)
 
 

@@ -16,7 +16,7 @@ from shoal.core.world import Payload, Tag
 from shoal.errors import UserError
 from shoal.mixing import Context, federated
 from shoal.mixing.federated import Federated, Options
-from shoal.runtime.worlds.seeds import generator
+from shoal.worlds.seeds import generator
 
 pytestmark = pytest.mark.system
 

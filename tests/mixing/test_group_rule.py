@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from shoal.mixing.group_rule import (
+from shoal.mixing.deltas.group_rule import (
     FLATTENED_MUON_DECAY,
     effective_members,
     follows_rule,

@@ -7,11 +7,11 @@ from statistics import fmean, median
 
 import pytest
 
-from shoal.mixing import loss_costs
-from shoal.mixing.group_rule import SMALLEST_GROUP, outer_momentum
-from shoal.mixing.loss_costs import left_out_prices, price_range, steps_per_exact_step, unmeasured, worth_range
-from shoal.mixing.loss_table import DeltaRun, measured
-from shoal.mixing.prices import LONG_PERIODS, PERIODS
+from shoal.mixing.deltas.group_rule import SMALLEST_GROUP, outer_momentum
+from shoal.mixing.pricing import loss_costs
+from shoal.mixing.pricing.loss_costs import left_out_prices, price_range, steps_per_exact_step, unmeasured, worth_range
+from shoal.mixing.pricing.loss_table import DeltaRun, measured
+from shoal.mixing.pricing.prices import LONG_PERIODS, PERIODS
 
 
 def arguments(run: DeltaRun):

@@ -6,7 +6,6 @@ from typing import Any, cast
 
 import pytest
 
-from runtime.worlds.clusters import flat
 from shoal.core.plan import BlockSpec, ParamSlice
 from shoal.core.state import Block, Gate
 from shoal.core.world import Owners
@@ -14,6 +13,7 @@ from shoal.mixing import Context, Setting, traits_of, unfit
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.topology import make
 from shoal.utils import registry
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

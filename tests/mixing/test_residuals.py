@@ -11,7 +11,6 @@ from torch import Tensor, nn
 
 from core.state.building import specs_of
 from mixing.harness import number, owned_by
-from runtime.worlds.clusters import flat
 from shoal.core.state import Block, Gate, make_blocks
 from shoal.core.world import Peer, World
 from shoal.errors import PeerLost
@@ -20,6 +19,7 @@ from shoal.mixing._residuals import PENDING, Residuals, step_number
 from shoal.simulation.virtual.faults import Crash
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.registry import load
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

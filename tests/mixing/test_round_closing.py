@@ -10,17 +10,17 @@ import pytest
 import torch
 
 from mixing.harness import Problem, Setting, train
-from runtime.worlds.clusters import flat
 from shoal.core.plan import BlockSpec, ParamSlice
 from shoal.core.state import Block, Gate
 from shoal.core.world import Owners, Work
 from shoal.core.world_view import WorldView
 from shoal.mixing import Context, adaptive
-from shoal.mixing._delta_owners import bundle_of, overlap_of
-from shoal.mixing._round_closing import SLACK_S
-from shoal.runtime.worlds.settings import WorldSettings
+from shoal.mixing.deltas.owners import bundle_of, overlap_of
+from shoal.mixing.deltas.round_closing import SLACK_S
 from shoal.simulation.virtual.faults import Freeze, Strain
 from shoal.simulation.virtual.simulation import Simulation
+from shoal.worlds.settings import WorldSettings
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

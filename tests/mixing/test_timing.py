@@ -11,7 +11,6 @@ from torch import nn
 
 from core.state.building import specs_of
 from mixing.harness import CLUSTER, FLOPS, Problem, Setting, adamw, model_specs, owners_of, topology_of, train
-from runtime.worlds.clusters import flat
 from shoal.core.state import Block, Gate
 from shoal.core.world import Work, World
 from shoal.mixing import Context, Mixing, Traits, traits_of
@@ -22,6 +21,7 @@ from shoal.simulation.virtual.simulation import Simulation
 from shoal.systems.dposg.dposg import DPOSG
 from shoal.systems.hierarchical.hierarchical import Hierarchical, Options
 from shoal.utils.registry import entries, load
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

@@ -8,9 +8,9 @@ import pytest
 import torch
 import transformers
 
-from shoal.models.batching import Batching, next_tokens
-from shoal.models.decoding import Decoder, Prompt
-from shoal.models.sampling import Answer, TokenSampler, draw_tokens
+from shoal.models.generation.batching import Batching, next_tokens
+from shoal.models.generation.decoding import Decoder, Prompt
+from shoal.models.generation.sampling import Answer, TokenSampler, draw_tokens
 
 pytestmark = pytest.mark.system
 SMALL = {"vocab_size": 50, "hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 2, "initializer_range": 0.5}
@@ -50,8 +50,8 @@ def answers(model, prompts, most_tokens=1000, pass_tokens=None):
 
 @pytest.mark.parametrize("family", MODELS)
 def test_joining_leaving_and_eviction_change_no_answer(family, monkeypatch):
-    monkeypatch.setattr("shoal.models.batching.HEADROOM", 0)
-    monkeypatch.setattr("shoal.models.batching.MOST_PADDING", 12)
+    monkeypatch.setattr("shoal.models.generation.batching.HEADROOM", 0)
+    monkeypatch.setattr("shoal.models.generation.batching.MOST_PADDING", 12)
     model = model_of(family)
     rng = random.Random(0)
     prompts = []

@@ -11,12 +11,12 @@ from torch import Tensor, nn
 
 from miniatures import BATCH, adapted, loss_and_gradients, saved_by
 from shoal.core.graph.operators.capture import capture
-from shoal.models import quantize, stored
-from shoal.models.compact import Kind, Matrix, compact
+from shoal.models.frozen import quantize, stored
+from shoal.models.frozen.compact import Kind, Matrix, compact
+from shoal.models.frozen.quantize import BLOCK
 from shoal.models.losses import next_token
-from shoal.models.quantize import BLOCK
-from shoal.utils import placeholders
-from shoal.utils.tensors import mark_base_weight
+from shoal.tensors import placeholders
+from shoal.tensors.storage import mark_base_weight
 
 HALF_A_STEP = {"bfloat16": 2.0**-9, "int8": 1 / 254, "nf4": (1 - 0.6961928009986877) / 2}
 """Of the largest magnitude in a block: the most that one element can be off, but for the scale's own rounding."""

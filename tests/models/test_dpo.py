@@ -13,9 +13,10 @@ import transformers
 from shoal import job as jobs
 from shoal.core import loading
 from shoal.errors import UserError
-from shoal.models import accuracy, lora
+from shoal.models import accuracy
+from shoal.models.adapters import lora
 from shoal.models.losses import IGNORE
-from shoal.runtime.preparation.initial_weights import refuse_other_reference
+from shoal.preparation.initial_weights import refuse_other_reference
 from task_jobs import CASES, PREFERENCES, QUESTIONS, write_records
 
 TEXTS = [{"prompt": each["question"], "chosen": f" {each['answer']}", "rejected": " oak"} for each in QUESTIONS]

@@ -14,7 +14,8 @@ from shoal import cluster
 from shoal.core import costs, loading
 from shoal.core.checks.trials import distance_between
 from shoal.job import Job
-from shoal.models import hugging_face, lean, stored
+from shoal.models import hugging_face, lean
+from shoal.models.frozen import stored
 from shoal.models.lean import trained_head, windows
 from shoal.models.losses import IGNORE, next_token
 from shoal.optim import muon

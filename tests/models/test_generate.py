@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from torch import nn
 
-from shoal.models.generate import evaluating
+from shoal.models.generation.generate import evaluating
 
 
 def test_each_module_returns_to_its_own_mode_even_after_a_failure() -> None:

@@ -21,17 +21,18 @@ import torch
 from filelock import FileLock
 
 from hubs import FIRST, SECOND, Server, hurry, serving
+from shoal.club import published_files
 from shoal.core import loading
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import Notice, UserError
+from shoal.export import licences
+from shoal.export.export import export, newest
+from shoal.hub import repositories
 from shoal.job import load
 from shoal.models import hugging_face
-from shoal.runtime.export import licences
-from shoal.runtime.export.export import export, newest
-from shoal.runtime.members import published_files
-from shoal.runtime.preparation.prepare import prepare, read
+from shoal.preparation.prepare import prepare, read
 from shoal.simulation.jobs import rehearse
-from shoal.utils import hub, progress
+from shoal.utils import progress
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 library = pytest.importorskip("huggingface_hub", reason="needs shoal[hf]")
@@ -98,7 +99,7 @@ def test_a_run_keeps_its_commit_when_the_branch_moves(server: Server, tmp_path: 
     run = read(prepare(file, workers=1, runs=runs).folder)
     assert (run.job.model.pretrained, run.job.model.revision) == ("owner/model", FIRST)
     server.main, server.requests = SECOND, 0
-    hub._resolved.clear()  # as in a new process
+    repositories._resolved.clear()  # as in a new process
     rehearse(run.job, run.cluster, run.plan, folder=run.folder).or_raise()
     assert prepare(file, overrides=["run.steps=2"], workers=1, runs=runs, resume=True).job.model.revision == FIRST
     found = newest(run.folder.checkpoints, None)
@@ -129,9 +130,9 @@ def test_a_local_folder_wins(server: Server, tmp_path: Path) -> None:
 
 
 def test_a_timeout_of_decades_does_not_fail_a_download(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hub.library().constants, "HF_HUB_ETAG_TIMEOUT", 1_500_000_000)
-    hub.library.cache_clear()
-    assert (hub.snapshot("owner/model", None, "tokenizer", key="key") / "tokenizer.json").is_file()
+    monkeypatch.setattr(repositories.library().constants, "HF_HUB_ETAG_TIMEOUT", 1_500_000_000)
+    repositories.library.cache_clear()
+    assert (repositories.snapshot("owner/model", None, "tokenizer", key="key") / "tokenizer.json").is_file()
 
 
 def test_a_tokenizer_by_name(server: Server, tmp_path: Path) -> None:
@@ -149,7 +150,7 @@ def test_a_repository_whose_tokenizer_has_only_a_word_list(server: Server, tmp_p
     server.commits, server.main = {**server.commits, "c" * 40: tmp_path / "bert"}, "c" * 40
     (tmp_path / "bert" / "preprocessor_config.json").write_text("{}")
     with pytest.raises(UserError, match=r"has no tokenizer.*it does not read text"):
-        hub.snapshot("owner/model", None, "tokenizer", key="key")
+        repositories.snapshot("owner/model", None, "tokenizer", key="key")
     (tmp_path / "bert" / "vocab.txt").write_text("\n".join(words))
     assert loading.load_corpus(load(job_file(tmp_path))).encode("not to be") == [8, 5, 6]
     with pytest.warns(Notice, match="embeddings grow"):
@@ -169,22 +170,22 @@ def test_a_repository_whose_tokenizer_has_only_a_word_list(server: Server, tmp_p
 )
 def test_each_failure_has_its_own_line(server: Server, name: str, revision: str | None, said: str) -> None:
     with pytest.raises(UserError, match=said) as caught:
-        hub.snapshot(f"owner/{name}", revision, "weights", key="model.pretrained")
+        repositories.snapshot(f"owner/{name}", revision, "weights", key="model.pretrained")
     assert "\n" not in str(caught.value)
 
 
 def test_the_cache_serves_without_the_hub(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = hub.snapshot("owner/model", None, "weights", key="key")
-    hub._resolved.clear()
+    folder = repositories.snapshot("owner/model", None, "weights", key="key")
+    repositories._resolved.clear()
     server.shutdown()
     server.server_close()
     with pytest.warns(Notice, match="using the cached copy"):
-        assert hub.snapshot("owner/model", None, "weights", key="key") == folder
-    hub._resolved.clear()
+        assert repositories.snapshot("owner/model", None, "weights", key="key") == folder
+    repositories._resolved.clear()
     monkeypatch.setattr(library.constants, "HF_HUB_OFFLINE", True)
-    assert hub.snapshot("owner/model", None, "weights", key="key") == folder
+    assert repositories.snapshot("owner/model", None, "weights", key="key") == folder
     with pytest.raises(UserError, match="not in the cache, and offline mode is on"):
-        hub.snapshot("owner/other", None, "config", key="key")
+        repositories.snapshot("owner/other", None, "config", key="key")
 
 
 @pytest.mark.system
@@ -216,7 +217,7 @@ def test_a_download_is_shown_by_shoal_alone(
     monkeypatch.setattr(library, "hf_hub_download", download_as_xet)
     monkeypatch.setattr(logging.getLogger("huggingface_hub"), "handlers", [logging.StreamHandler()])
     with progress.shown_by(shown.put) if is_followed else nullcontext():
-        hub.snapshot("owner/model", None, "tokenizer", key="key")
+        repositories.snapshot("owner/model", None, "tokenizer", key="key")
     assert capsys.readouterr().err == ""
 
 
@@ -229,11 +230,11 @@ def test_another_process_is_waited_for_unless_it_is_suspended(server: Server, tm
     partial.touch()
     with ThreadPoolExecutor(1) as pool:
         with FileLock(lock):
-            waiting = pool.submit(hub.snapshot, "owner/model", None, "tokenizer", key="key")
+            waiting = pool.submit(repositories.snapshot, "owner/model", None, "tokenizer", key="key")
             assert not wait([waiting], 0.5).done
             os.utime(partial, (0, 0))
             assert "another process has begun to download it" in str(waiting.exception(30))
-        assert hub.snapshot("owner/model", None, "tokenizer", key="key").name == FIRST
+        assert repositories.snapshot("owner/model", None, "tokenizer", key="key").name == FIRST
 
 
 def test_building_gpt_neo_asks_for_no_kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -252,5 +253,5 @@ def test_a_rate_limit_is_waited_out(
 ) -> None:
     hurry(monkeypatch)
     server.refusals[limited] = 3
-    assert (hub.snapshot("owner/model", None, "config", key="key") / "config.json").is_file()
+    assert (repositories.snapshot("owner/model", None, "config", key="key") / "config.json").is_file()
     assert capsys.readouterr().err.count("rate limit; for a higher one run `hf auth login`") == 1

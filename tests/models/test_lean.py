@@ -25,8 +25,9 @@ from shoal.core.graph.modules.recomputing import recomputing
 from shoal.core.graph.operators import program
 from shoal.core.graph.operators.capture import capture
 from shoal.data.tokenizer import save_bytes
-from shoal.models import lean, stored
-from shoal.models.compact import compact
+from shoal.models import lean
+from shoal.models.frozen import stored
+from shoal.models.frozen.compact import compact
 from shoal.models.lean import adapter, attention, causal, head
 from shoal.models.losses import IGNORE, next_token
 from shoal.planners.planning import problem_of

@@ -12,7 +12,8 @@ from torch import nn
 
 from miniatures import BATCH, VOCAB, loss_and_gradients, miniature
 from shoal.errors import Notice, UserError
-from shoal.models import heads, hugging_face, lora
+from shoal.models import heads, hugging_face
+from shoal.models.adapters import lora
 from shoal.models.layer_roles import Role, layers_of
 from shoal.utils.text import count
 

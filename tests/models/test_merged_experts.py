@@ -5,7 +5,7 @@ import torch
 
 from miniatures import adapted
 from shoal.models import saving
-from shoal.utils import placeholders
+from shoal.tensors import placeholders
 
 
 @pytest.mark.parametrize("family", ["qwen3_moe", "mixtral"])

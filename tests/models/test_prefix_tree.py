@@ -9,8 +9,10 @@ import transformers
 from shoal import job as jobs
 from shoal.core import loading
 from shoal.core.checks import with_checked_model
-from shoal.models import decoding, lean, lora, prefix_tree
-from shoal.models.decoding import Decoder, Prompt
+from shoal.models import lean
+from shoal.models.adapters import lora
+from shoal.models.generation import decoding, prefix_tree
+from shoal.models.generation.decoding import Decoder, Prompt
 from shoal.models.losses import IGNORE
 from shoal.runtime.step.compute import fetch
 from task_jobs import CASES, MODELS

@@ -6,10 +6,10 @@ import pytest
 import torch
 import transformers
 
-from shoal.models import sampling
-from shoal.models.sampling import Answer, Prompt, TokenSampler, draw_tokens
-from shoal.models.truncation import SHORTLIST, Truncation, survivors
-from shoal.utils.torch_private import DispatchMode
+from shoal.devices.torch_private import DispatchMode
+from shoal.models.generation import sampling
+from shoal.models.generation.sampling import Answer, Prompt, TokenSampler, draw_tokens
+from shoal.models.generation.truncation import SHORTLIST, Truncation, survivors
 
 VOCABULARY = 5003
 NOISE = torch.randn(VOCABULARY, generator=torch.Generator().manual_seed(0))

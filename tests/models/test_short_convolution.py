@@ -11,7 +11,7 @@ import transformers
 from miniatures import BATCH, VOCAB, loss_and_gradients, miniature
 from shoal.core.state.matrices import divide
 from shoal.models import lean
-from shoal.models.decoding import Decoder, Prompt, batches
+from shoal.models.generation.decoding import Decoder, Prompt, batches
 from shoal.models.pretraining import lfm2
 
 SIZES = {"hidden_size": 32, "intermediate_size": 96, "num_attention_heads": 1, "num_key_value_heads": 1}

@@ -15,10 +15,11 @@ from shoal.core import loading
 from shoal.core.graph import fake_tensors
 from shoal.core.graph.operators.slicing import sliced
 from shoal.errors import UserError
+from shoal.hub import repositories
 from shoal.job import Job
 from shoal.models import hugging_face, weight_files
 from shoal.models.deferred import Deferred
-from shoal.utils import hub, placeholders
+from shoal.tensors import placeholders
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 
@@ -109,7 +110,7 @@ def test_a_skeleton_becomes_the_model_that_transformers_loads(
     placeholders.materialize(mine)
     assert outline(mine) == outline(theirs)
     assert loading.describe(mine) == loading.describe(theirs)
-    for file in hub.weight_files(folder):
+    for file in repositories.weight_files(folder):
         file.unlink()
     (folder / "model.safetensors.index.json").unlink(missing_ok=True)
     assert outline(hugging_face.pretrained(folder, skeleton=True)) == outline(theirs), "from the configuration alone"

@@ -4,7 +4,7 @@ import weakref
 
 import torch
 
-from shoal.models import upcasts
+from shoal.models.frozen import upcasts
 
 
 def test_copies_are_made_once_within_the_budget_and_only_for_float32_products() -> None:

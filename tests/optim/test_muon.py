@@ -13,12 +13,12 @@ from shoal.core.state import make_blocks
 from shoal.core.state.layout import plan_blocks
 from shoal.core.state.matrices import describe, divide
 from shoal.core.world import Owners
+from shoal.devices import kernels
+from shoal.devices.torch_private import DispatchMode
 from shoal.models.gpt import GPT
 from shoal.models.hugging_face import causal
 from shoal.optim import muon
 from shoal.optim.muon import orthogonal
-from shoal.utils import kernels
-from shoal.utils.torch_private import DispatchMode
 
 LR, DECAY = 0.01, 0.1
 

@@ -14,7 +14,7 @@ from shoal.cluster import Cluster
 from shoal.core.pass_times import computation_s, work_of
 from shoal.core.plan import Costs, Edge, Plan, Route, Segment, Work
 from shoal.planners import Draft, Estimator, Problem, Stage, routes_of
-from shoal.planners._partition import StageCosts
+from shoal.planners.costs.partition import StageCosts
 
 BOUND = {"computing": (1e9, 1e18), "memory": (1e18, 1e9)}
 """What a device is short of → its FLOP/s and bytes/s."""

@@ -17,7 +17,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.memory import Part
 from shoal.planners import planning
-from shoal.planners._fit import DeviceDemand, cheapest
+from shoal.planners.memory.offloading import DeviceDemand, cheapest
 from shoal.simulation.jobs import judge
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("shared_passes")]

@@ -11,10 +11,10 @@ from resumed_jobs import resumed
 from shoal import cluster as clusters
 from shoal.core.network.measured import LinkTable
 from shoal.job import Job, load
-from shoal.mixing.job_prices import steps_of
+from shoal.mixing.pricing.job_prices import steps_of
 from shoal.planners import planning
-from shoal.planners._links import LinkCosts
-from shoal.planners._replica_links import ReplicaLinks
+from shoal.planners.costs.links import LinkCosts
+from shoal.planners.costs.replica_links import ReplicaLinks
 from shoal.planners.joint import Comparison, compare
 from shoal.simulation.jobs import judge
 

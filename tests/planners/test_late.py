@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from runtime.worlds.clusters import flat
 from shoal import job as jobs
 from shoal.analysis.predict import step_time
 from shoal.cluster import Cluster
@@ -14,6 +13,7 @@ from shoal.job import Job, validate_options
 from shoal.planners import planning
 from shoal.utils import registry
 from soak import some
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

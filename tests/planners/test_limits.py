@@ -17,8 +17,9 @@ from shoal.core.state import checkpoint
 from shoal.core.state.layout import block_bytes
 from shoal.errors import Notice, UserError
 from shoal.job import Job
-from shoal.planners import overhead, planning
-from shoal.runtime.preparation.prepare import prepare
+from shoal.planners import planning
+from shoal.planners.memory import overhead
+from shoal.preparation.prepare import prepare
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("shared_passes")]
 

@@ -13,6 +13,7 @@ import pytest
 
 from shoal import cluster as clusters
 from shoal import job as jobs
+from shoal.club.fitting import fitted
 from shoal.cluster import Cluster
 from shoal.cluster.cards import homes, named_card
 from shoal.core import costs, loading, resolution, rows
@@ -20,10 +21,9 @@ from shoal.core.plan import Plan
 from shoal.data.packing import dynamically_packed
 from shoal.data.tokenizer import save_bytes
 from shoal.planners import planning
-from shoal.runtime.members.fitting import fitted
-from shoal.runtime.preparation.prepare import Prepared, prepare
-from shoal.runtime.preparation.resources import less_launcher
-from shoal.runtime.processes import recovery
+from shoal.preparation.prepare import Prepared, prepare
+from shoal.preparation.resources import less_launcher
+from shoal.processes import recovery
 from shoal.runtime.step.division import SampleCosts
 from shoal.utils import toml
 

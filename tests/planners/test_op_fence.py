@@ -22,11 +22,11 @@ from planners.graphs import chain, cluster, random_chain, random_cluster, transf
 from shoal.cluster import Cluster, Rule
 from shoal.errors import UserError
 from shoal.planners import Draft, Estimator, Problem, Stage, check
-from shoal.planners._estimate import RouteScore
-from shoal.planners._fences import Fences
+from shoal.planners.costs.estimate import RouteScore
 from shoal.planners.equal_compute import equal_compute
 from shoal.planners.even import even
 from shoal.planners.op_fence import Options, op_fence
+from shoal.planners.search.fences import Fences
 from shoal.utils.registry import NoOptions
 from soak import some
 
@@ -321,7 +321,7 @@ PROGRAM = """
 from random import Random
 from planners.graphs import random_cluster, transformer
 from shoal.planners import Estimator, Problem
-from shoal.planners._fences import Fences
+from shoal.planners.search.fences import Fences
 from shoal.planners.op_fence import Options, op_fence
 where = random_cluster(Random(5), 7, islands=3)
 made = Problem(graph=transformer(3), cluster=where, batch=16, micro=4, micro_free=True)
@@ -370,5 +370,5 @@ def test_a_long_model_is_cut_where_few_bytes_cross(monkeypatch: pytest.MonkeyPat
     graph = chain([1e9 * (1 + k % 3) for k in range(60)])
     problem = Problem(graph=graph, cluster=cluster([1e9, 2e9, 3e9], inside=1e9), batch=32, micro=2)
     whole = seconds(problem, planned(problem, replicas=1))
-    monkeypatch.setattr("shoal.planners._fences.FINE", 15)
+    monkeypatch.setattr("shoal.planners.search.fences.FINE", 15)
     assert seconds(problem, planned(problem, replicas=1)) <= 1.02 * whole

@@ -20,7 +20,7 @@ from shoal.core import loading
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.planners._profile import Timing, choose, nearest, read, shapes_of
+from shoal.planners.costs.profile import Timing, choose, nearest, read, shapes_of
 from shoal.simulation.jobs.evaluator import judge
 
 pytestmark = pytest.mark.system

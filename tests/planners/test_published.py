@@ -28,8 +28,8 @@ from shoal.core.plan import Plan
 from shoal.data.tokenizer import save_bytes
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.planners._profile import Profile
-from shoal.utils import placeholders
+from shoal.planners.costs.profile import Profile
+from shoal.tensors import placeholders
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("shared_passes")]
 
@@ -280,7 +280,7 @@ def test_the_flops_of_the_head_count_only_labelled_positions(
     load: Load, monkeypatch: pytest.MonkeyPatch, settings: tuple[str, ...]
 ) -> None:
     """Also where a pass without values runs only two of the vocabulary's slices."""
-    monkeypatch.setattr("shoal.models.stored.CPU_TILE", 320 * WIDTH)
+    monkeypatch.setattr("shoal.models.frozen.stored.CPU_TILE", 320 * WIDTH)
     records = (json.dumps({"question": f"{n:05}", "answer": "fish"}) for n in range(100))
     (load().base / "records.jsonl").write_text("\n".join(records))
     data = 'data={source="records", files=["records.jsonl"], sequence=48, template="plain"}'

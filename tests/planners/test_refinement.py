@@ -17,7 +17,7 @@ from shoal.analysis.predict.planners import fitted
 from shoal.analysis.predict.policy import joint_comparison
 from shoal.cluster import Cluster
 from shoal.job import Job, load
-from shoal.mixing.job_prices import steps_of
+from shoal.mixing.pricing.job_prices import steps_of
 from shoal.planners import planning
 from soak import some
 

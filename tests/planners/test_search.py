@@ -11,8 +11,8 @@ import pytest
 from planners.graphs import cluster
 from planners.test_teams import divisible
 from shoal.planners import Draft, Estimator, Problem, Stage
-from shoal.planners._search import Search
-from shoal.planners._state import Pipe, State, alone
+from shoal.planners.search.local_search import Search
+from shoal.planners.search.state import Pipe, State, alone
 
 pytestmark = pytest.mark.system
 

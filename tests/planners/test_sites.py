@@ -14,8 +14,8 @@ from shoal import cluster as clusters
 from shoal.cluster import Cluster
 from shoal.job import Job, load
 from shoal.planners import Estimator, Problem, planning
-from shoal.planners._sites import single_devices, sites
 from shoal.planners.op_fence import Options, op_fence
+from shoal.planners.search.sites import single_devices, sites
 
 
 @pytest.fixture

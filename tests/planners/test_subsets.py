@@ -12,16 +12,16 @@ import pytest
 from planners.sites import write_job
 from shoal import cluster as clusters
 from shoal.cluster import Cluster
+from shoal.elastic.replicas.member_state import MemberState
+from shoal.elastic.replicas.rules import ReplicaRules
+from shoal.elastic.reports import Compute, MemberLinks, MemberReport
 from shoal.job import Job, load
 from shoal.job.tables import Mix
-from shoal.mixing.job_prices import written_method
-from shoal.mixing.prices import ADAPTIVE, Gradients, Method
+from shoal.mixing.pricing.job_prices import written_method
+from shoal.mixing.pricing.prices import ADAPTIVE, Gradients, Method
 from shoal.planners import planning
 from shoal.planners.joint import compare
-from shoal.runtime.elastic.replicas.member_state import MemberState
-from shoal.runtime.elastic.replicas.rules import ReplicaRules
-from shoal.runtime.elastic.reports import Compute, MemberLinks, MemberReport
-from shoal.runtime.preparation.arrangement import Replica
+from shoal.preparation.arrangement import Replica
 from soak import some
 
 pytestmark = pytest.mark.system

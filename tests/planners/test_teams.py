@@ -12,8 +12,8 @@ from shoal.core.graph import OpGraph
 from shoal.core.graph.opgraph import group
 from shoal.core.plan import Costs, Plan
 from shoal.planners import Draft, Estimator, Problem, Stage, as_run, routes_of
-from shoal.planners._split import over
 from shoal.planners._write_out import prediction
+from shoal.planners.costs.split import over
 
 pytestmark = pytest.mark.system
 

@@ -53,7 +53,7 @@ MOST_CACHED_BYTES = 10**6
 STEPS_TOGETHER = 6
 """Enough for several rounds of deltas."""
 USES_ALL_MEMBERS = """
-from shoal.runtime.elastic.stages import placement
+from shoal.elastic.stages import placement
 placement.step_s = lambda plan, cluster: 1 / len(plan.peers)
 """
 """A prelude with which a pool of 81679313 gives the friend layers, as it would with a large model."""

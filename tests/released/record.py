@@ -118,7 +118,7 @@ def stored_script(_: Sequence[str]) -> None:
 
 def stored_runs(_: Sequence[str]) -> None:
     """``stored/``: what is on a disk after runs and a loop, and ``went_on.json``: what came of it."""
-    from dropin.loops import Loops
+    from wrapper.loops import Loops
 
     with TemporaryDirectory() as made, runs.steady() as process:
         process.submit(stored.store, Path(made)).result()

@@ -79,7 +79,7 @@ def start_quickly() -> None:
 
 def _fork_servers() -> list[Any]:
     """Servers whose workers start in the folder that this process is in by then."""
-    from shoal.runtime.processes import forkserver
+    from shoal.processes import forkserver
 
     folder = f"/proc/{os.getpid()}/cwd"
     run_module = forkserver.run_module

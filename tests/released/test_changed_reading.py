@@ -18,7 +18,7 @@ from shoal.data.shards import read_index
 from shoal.data.tokenizer import load_tokenizer
 from shoal.errors import Notice
 from shoal.job import Job
-from shoal.runtime.preparation import prepare, resuming
+from shoal.preparation import prepare, resuming
 from shoal.runtime.worker import RunFolder
 
 pytestmark = pytest.mark.system

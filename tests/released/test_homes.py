@@ -19,7 +19,6 @@ from cli.test_pooling import plan_of
 from released import homes
 from released.homes import FRIEND, HOST, HOSTED_STEPS, Homes
 from released.stored import command, losses, near
-from shoal.analysis.evaluation import results
 from shoal.core import loading
 from shoal.core.state import checkpoint
 from shoal.data.hub_datasets import copies
@@ -27,6 +26,7 @@ from shoal.data.hub_datasets import names as dataset_names
 from shoal.data.shards import read_index
 from shoal.data.tasks.image_folders import find_images
 from shoal.errors import UserError
+from shoal.evaluation import results
 from shoal.job import load, migrations
 from shoal.launcher import relay_consent
 from shoal.launcher.spec import Elastic

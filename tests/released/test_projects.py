@@ -12,8 +12,8 @@ import pytest
 
 from offline import offline
 from released import projects, stored
+from shoal.club import run_download
 from shoal.errors import UserError
-from shoal.runtime.members import run_download
 
 RECORDED = json.loads((projects.PROJECT / "went_on.json").read_text())
 

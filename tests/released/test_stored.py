@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from dropin.loops import Loops
 from released import runs, stored
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.errors import Notice
+from wrapper.loops import Loops
 
 WRITTEN = runs.HERE / "written"
 WENT_ON = json.loads((runs.HERE / "went_on.json").read_text())

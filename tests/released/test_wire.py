@@ -10,7 +10,7 @@ import pytest
 import shoal
 from released import homes, projects
 from released.wire import pin, records, samples
-from shoal.runtime.elastic.stages import messages
+from shoal.elastic.stages import messages
 
 RELEASED = max(pin.RELEASED_PROTOCOLS.values())
 

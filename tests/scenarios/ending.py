@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from shoal.runtime.processes.logs import read_events
+from shoal.processes.logs import read_events
 
 from . import actions, lending, materials
 from .scripts import EXACT_LINKS

@@ -17,8 +17,8 @@ from typing import NoReturn
 
 import lenders
 from shoal.cli.main import main
-from shoal.runtime.preparation import resources
-from shoal.runtime.processes.forkserver import ForkServer
+from shoal.preparation import resources
+from shoal.processes.forkserver import ForkServer
 from shoal.utils import prctl
 
 from . import system

@@ -32,8 +32,8 @@ PRELOADED = """
     torch._dynamo torch.export._trace rich._emoji_codes
     shoal.launcher.internal.fixed shoal.launcher.internal.elastic shoal.launcher.internal.finetuning
     shoal.cli.conversation shoal.core.graph.choice shoal.core.graph.modules.module_graph
-    shoal.runtime.processes.session shoal.runtime.members.hosting shoal.runtime.members.member
-    shoal.runtime.preparation.finetuning shoal.inference.answering
+    shoal.processes.session shoal.club.hosting shoal.club.member
+    shoal.preparation.finetuning shoal.inference.answering
     shoal.launcher.lending shoal.launcher.borrowing
 """
 """Modules that commands import on demand."""
@@ -109,7 +109,7 @@ def _show_total_traffic() -> None:
 
 def _prefer_deltas() -> None:
     """At full speed a tiny model is trained soonest by one member, which would stream nothing."""
-    tuner = importlib.import_module("shoal.runtime.elastic.replicas.tuning").Tuner
+    tuner = importlib.import_module("shoal.elastic.replicas.tuning").Tuner
     rank = tuner._rank
     tuner._rank = lambda self, each: rank(self, each) + (0.0 if "period" in each.method.options else 1e6)
 

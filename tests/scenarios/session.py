@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from shoal.utils.heap import MEMBER_BYTES
+from shoal.devices.heap import MEMBER_BYTES
 
 from . import materials
 from .machines import Command, Machine

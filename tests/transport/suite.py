@@ -26,10 +26,10 @@ import torch
 
 from shoal.core.world import Payload, Peer, Tag, dense
 from shoal.errors import PeerLost
-from shoal.runtime.worlds.rendezvous import Rendezvous
 from shoal.transport import Frame, Limits, Transport
 from shoal.transport.engines import HashStore
 from shoal.utils import registry
+from shoal.worlds.rendezvous import Rendezvous
 
 NAMES = ["a", "b", "c"]
 PATIENCE = 60.0

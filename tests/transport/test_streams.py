@@ -17,13 +17,13 @@ import torch
 
 from shoal.core.world import Tag, dense
 from shoal.errors import PeerLost
-from shoal.runtime.worlds.rendezvous import Rendezvous
 from shoal.transport import Frame, Hello, Limits, streams
 from shoal.transport.engines import HashStore
 from shoal.transport.frame import MAGIC, PREFIX, pack
 from shoal.transport.greeting import call
 from shoal.transport.streams import Streams
 from shoal.transport.wire import Wire
+from shoal.worlds.rendezvous import Rendezvous
 from transport.suite import End, TransportSuite, connected, run
 
 SIOCOUTQNSD = 0x894B  # bytes that have not been sent yet, linux/sockios.h

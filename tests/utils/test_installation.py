@@ -11,10 +11,11 @@ from unittest import mock
 import pytest
 from packaging.requirements import Requirement
 
+from shoal.devices import hardware
 from shoal.errors import Notice
 from shoal.job import published
-from shoal.runtime.preparation.prepare import prepare
-from shoal.utils import devices, installation, system
+from shoal.preparation.prepare import prepare
+from shoal.utils import installation, system
 from shoal.utils.installation import install_command, pip_command
 
 ROOT = Path(__file__).parents[2]
@@ -66,8 +67,8 @@ def test_a_clone_that_is_not_installed_is_named_by_its_path(monkeypatch):
 
 def test_a_torch_without_cuda_is_reported_before_the_download(tmp_path, monkeypatch):
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    monkeypatch.setattr(devices, "has_nvidia_driver", lambda: True)
-    monkeypatch.setattr(devices, "torch_build", lambda: None)
+    monkeypatch.setattr(hardware, "has_nvidia_driver", lambda: True)
+    monkeypatch.setattr(hardware, "torch_build", lambda: None)
     monkeypatch.setattr(published, "pinned", mock.Mock(side_effect=KeyboardInterrupt))
     (tmp_path / "job.toml").write_text('model.pretrained = "owner/model"')
     with pytest.warns(Notice, match='pip uninstall "torch"'), pytest.raises(KeyboardInterrupt):

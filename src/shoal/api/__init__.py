@@ -1,5 +1,5 @@
-"""The Python API, which `shoal` exports: `finetune`, `pretrain`, `start`, `join`, `open` and `Run`.
-See docs/python.md.
+"""The Python API, which `shoal` exports: `finetune`, `pretrain`, `start`, `join`, `open` and `Run`. It chooses no job
+itself, since it starts runs through `shoal.launcher`, as the commands do.
 
 A run's launcher is a child process (`sessions`). The caller therefore needs no ``__main__`` guard, and keeps its event
 loop, its signal handlers and its memory allocator.

@@ -37,7 +37,7 @@ def evaluate(
     if not is_model(name):
         with starting.open(name, quiet=quiet) as run:
             return run.evaluate(data, limit=limit, sequence=sequence)
-    from shoal.analysis.evaluation.published import evaluate_model
+    from shoal.evaluation.published import evaluate_model
     from shoal.integrations import in_memory
 
     loaded_model.check_positive(limit=limit, sequence=sequence)

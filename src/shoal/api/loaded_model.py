@@ -19,7 +19,7 @@ from shoal.utils.waiting import waiting
 if TYPE_CHECKING:
     from torch import nn
 
-    from shoal.analysis.evaluation.held_out import HeldOut
+    from shoal.evaluation.held_out import HeldOut
     from shoal.inference.answer_weights import Use
     from shoal.inference.answering import ModelSource
     from shoal.tasks._base import Predictor
@@ -48,7 +48,7 @@ class LoadedModel:
     def close(self) -> None:
         if self._source is None:
             return
-        from shoal.utils.gpu import release_cache
+        from shoal.devices.gpu import release_cache
 
         self._source = None
         self._stack.close()
@@ -72,7 +72,7 @@ class LoadedModel:
 
     def held_out(self) -> HeldOut | None:
         """None if it cannot be computed in this process."""
-        from shoal.analysis.evaluation.held_out import held_out_of
+        from shoal.evaluation.held_out import held_out_of
 
         with suppress(UserError), waiting("evaluating the checkpoint", silent=self._quiet):
             return held_out_of(self._current_source())
@@ -93,7 +93,7 @@ class LoadedModel:
     def evaluate(
         self, paths: Sequence[str], *, limit: int | None, max_tokens: int | None, text_only: bool, sequence: int | None
     ) -> dict[str, Any]:
-        from shoal.analysis.evaluation.runs import evaluate_run
+        from shoal.evaluation.runs import evaluate_run
 
         check_positive(limit=limit, max_tokens=max_tokens, sequence=sequence)
         source = self._current_source()
@@ -107,7 +107,7 @@ class LoadedModel:
         return result.to_json()
 
     def score(self, tasks: str, *, limit: int | None) -> dict[str, Any]:
-        from shoal.analysis.evaluation import harness
+        from shoal.evaluation import harness
         from shoal.runtime.loop.folder import RunFolder
 
         check_positive(limit=limit)

@@ -16,8 +16,8 @@ from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.job.paths import absolute
 from shoal.models import weight_files
+from shoal.preparation.stored_runs import stored_job
 from shoal.runtime.loop.folder import RunFolder
-from shoal.runtime.preparation.stored_runs import stored_job
 from shoal.utils import system
 from shoal.utils.files import make_untracked
 

@@ -13,12 +13,13 @@ from torch import Tensor, nn
 
 from shoal.core import loading
 from shoal.errors import Notice, UserError
+from shoal.export import export_files
+from shoal.hub import repositories
+from shoal.hub.transformers_private import FROM_MODEL_CONFIG
 from shoal.job import Job, published
 from shoal.models import freezing, hugging_face
-from shoal.runtime.export import export_files
-from shoal.utils import hub, placeholders
-from shoal.utils.tensors import is_dense
-from shoal.utils.transformers_private import FROM_MODEL_CONFIG
+from shoal.tensors import placeholders
+from shoal.tensors.storage import is_dense
 
 TOKENIZER_FILES = "shoal_tokenizer_files"
 """An attribute of a model from `Run.load`: the contents of those files of its export, by name."""
@@ -45,12 +46,12 @@ def describe_training(model: nn.Module, job: Job) -> None:
 
 def published_commit(base: Any, state: dict[str, Tensor]) -> str | None:
     """The commit in the Hub's cache that has the configuration of `base` and the tensors `state`, if there is one."""
-    if not hub.is_name(base.name_or_path, Path.cwd()):
+    if not repositories.is_name(base.name_or_path, Path.cwd()):
         return None
-    repository = Path(hub.library().constants.HF_HUB_CACHE, f"models--{base.name_or_path.replace('/', '--')}")
+    repository = Path(repositories.library().constants.HF_HUB_CACHE, f"models--{base.name_or_path.replace('/', '--')}")
     for folder in sorted(repository.glob("snapshots/*")):
         with suppress(UserError, OSError, ValueError), warnings.catch_warnings(action="ignore", category=Notice):
-            if hub.has_weights(folder) and _is_saved_in(folder, base, state):
+            if repositories.has_weights(folder) and _is_saved_in(folder, base, state):
                 return folder.name
     return None
 

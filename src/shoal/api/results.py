@@ -8,8 +8,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from shoal.processes.logs import objects
 from shoal.runtime.loop.folder import RunFolder
-from shoal.runtime.processes.logs import objects
 
 HELD_OUT = "held_out_"
 

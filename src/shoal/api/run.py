@@ -19,8 +19,8 @@ from shoal.api.display import Display, curve
 from shoal.api.results import Results, read_history, results_of
 from shoal.api.sessions import Report, Session, StoredSession
 from shoal.errors import Notice, ShoalError, UserError
+from shoal.hub import repositories
 from shoal.runtime.loop.folder import RunFolder
-from shoal.utils import hub
 
 if TYPE_CHECKING:
     from torch import nn
@@ -268,7 +268,7 @@ class Run:
 
         result = export_run(self.folder, out=out, merge=merge or None, **options)
         if result.is_adapter:
-            config = json.loads((result.folder / hub.ADAPTER_CONFIG).read_bytes())
+            config = json.loads((result.folder / repositories.ADAPTER_CONFIG).read_bytes())
             base = Path(config.get("base_model_name_or_path") or "")
             if base.name and (copy := self.folder.parent.parent / FOLDER / base.name).is_dir():
                 text = f"the adapter needs {copy}, the copy of the model that was given; merge=True needs nothing else"

@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from shoal.errors import Notice, UserError
-from shoal.utils import hub, system
+from shoal.hub import repositories
+from shoal.utils import system
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -136,7 +137,7 @@ class _Loaded:
             self._model.save_pretrained(aside, selected_adapters=[active], save_embedding_layers=False)
             for file in Path(aside).rglob("adapter_*.*"):  # in a subfolder, unless its name is "default"
                 system.rename(file, folder / file.name)
-        path = folder / hub.ADAPTER_CONFIG
+        path = folder / repositories.ADAPTER_CONFIG
         config = json.loads(path.read_bytes()) | {"base_model_name_or_path": base_name, "revision": commit}
         for key in ("target_modules", "exclude_modules"):  # sets, whose order differs between processes
             if isinstance(config.get(key), list):

@@ -73,7 +73,7 @@ class Session(ABC):
 
     def invitation(self) -> str | None:
         """A new invitation to the elastic run; None while no worker of this machine is in it."""
-        from shoal.runtime.roster.credentials import NetworkFolder
+        from shoal.roster.credentials import NetworkFolder
 
         assert self.folder is not None
         network = NetworkFolder(self.folder)
@@ -216,7 +216,7 @@ class StoredSession(Session):
     ``metrics.jsonl``, and then the summary."""
 
     def __init__(self, folder: RunFolder) -> None:
-        from shoal.runtime.processes.log_reader import Tail
+        from shoal.processes.log_reader import Tail
 
         super().__init__()
         self.folder = folder.root
@@ -226,7 +226,7 @@ class StoredSession(Session):
         self._has_ended = False
 
     def has_ended(self) -> bool:
-        from shoal.runtime.roster.active_runs import is_going_on
+        from shoal.roster.active_runs import is_going_on
 
         if self._has_ended:
             return True
@@ -243,7 +243,7 @@ class StoredSession(Session):
         return True
 
     def request_stop(self) -> None:
-        from shoal.runtime.roster.active_runs import going
+        from shoal.roster.active_runs import going
 
         if self.was_stopped or self.has_ended():
             return

@@ -19,7 +19,7 @@ from shoal.utils.text import aligned, size
 from shoal.utils.units import byte_count, parse_option
 
 if TYPE_CHECKING:
-    from shoal.runtime.members.cache_space import CacheEntry
+    from shoal.club.cache_space import CacheEntry
 
 EXAMPLES = """\
 \b
@@ -50,7 +50,7 @@ def cache(
     is separate, and is never changed.
     """
     new_limit = None if limit is None else parse_option("--limit", limit, byte_count)
-    from shoal.runtime.members import cache_space
+    from shoal.club import cache_space
 
     chosen = _select(cache_space.entries(), names or ())
     deleted = cache_space.delete(chosen) if clear else []

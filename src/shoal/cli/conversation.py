@@ -19,7 +19,7 @@ from shoal.errors import UserError
 from shoal.inference.answer_weights import Use
 from shoal.inference.answering import Answerer, ModelSource, limited
 from shoal.inference.local_model import LocalModel
-from shoal.models.decoding import Prompt
+from shoal.models.generation.decoding import Prompt
 from shoal.runtime.loop.chat_session import Reply
 from shoal.tasks import Task
 from shoal.utils.imports import explained

@@ -55,7 +55,7 @@ def data(
         from shoal.core.loading import with_steps
         from shoal.data.accounting import accounting_of
         from shoal.job import published
-        from shoal.runtime.preparation.checked_plans import located
+        from shoal.preparation.checked_plans import located
 
     with waiting("reading the model's configuration", silent=as_json):
         loaded = _job(job, files or [], overrides or [])
@@ -96,7 +96,7 @@ def _job(first: Path, files: Sequence[str], overrides: Sequence[str]) -> Job:
     """The job in the file `first`, or the one that ``shoal finetune`` chooses. Its model may also be named last."""
     from shoal import job as jobs
     from shoal.data import formats
-    from shoal.runtime.preparation import finetuning
+    from shoal.preparation import finetuning
 
     model = str(first)
     if first.is_file() and (formats.reader(first) or first.suffix.lower() in (".txt", ".md")):

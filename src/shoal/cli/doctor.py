@@ -152,7 +152,7 @@ def _examine(job: Path | None, master: str | None, runs: Path) -> Iterator[Findi
     from shoal.analysis.doctor.network import Network
     from shoal.analysis.doctor.ports import check_ports
     from shoal.analysis.doctor.system import System, check_system
-    from shoal.runtime.preparation.slots import cluster_of, on_this_machine
+    from shoal.preparation.slots import cluster_of, on_this_machine
 
     read = None if job is None else jobs.load(job)
     started = os.environ.get("WORLD_SIZE", "")

@@ -97,14 +97,14 @@ def evaluate(
         return
     if is_model(run):
         with starting(silent=as_json):
-            from shoal.analysis.evaluation.published import evaluate_model
+            from shoal.evaluation.published import evaluate_model
 
         with waiting("reading the data", silent=as_json) as tell:
             evaluation = evaluate_model(run, data or (), tell, limit=limit, sequence=sequence)
         echo(json.dumps(evaluation.to_json()) if as_json else "\n".join(evaluation.lines()).rstrip())
         return
     with model_source(Path(run), step=step, peer=peer, stages=stages, silent=as_json) as source:
-        from shoal.analysis.evaluation.runs import evaluate_run
+        from shoal.evaluation.runs import evaluate_run
 
         with waiting("reading the data", silent=as_json) as tell:
             result = evaluate_run(
@@ -127,8 +127,8 @@ def _refuse(options: Mapping[str, object], problem: str) -> None:
 
 def _score_tasks(run: str, names: str, *, step: int | None, peer: str | None, limit: int | None, as_json: bool) -> None:
     with starting(silent=as_json):
-        from shoal.analysis.evaluation import harness, published
         from shoal.analysis.report.measured import run_folder
+        from shoal.evaluation import harness, published
 
     tasks = harness.tasks_in(names)
     with unwinding_on_signals():

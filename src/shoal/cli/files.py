@@ -21,7 +21,7 @@ def init(
 ) -> None:
     """Write a commented job.toml to start from, and a cluster.toml for this machine."""
     from shoal import cluster, job
-    from shoal.runtime.preparation.slots import cluster_for, on_this_machine
+    from shoal.preparation.slots import cluster_for, on_this_machine
 
     here = cluster_for(on_this_machine())
     texts = {folder / "job.toml": job.template(), folder / "cluster.toml": cluster.template(here)}

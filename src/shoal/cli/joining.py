@@ -222,9 +222,9 @@ def relay(
 
     A relay does not train and cannot decrypt what it forwards. Ctrl-C stops it.
     """
-    from shoal.runtime.members.joining import this_machine
-    from shoal.runtime.members.reachability import Reach
-    from shoal.runtime.members.relaying import serve
+    from shoal.club.joining import this_machine
+    from shoal.club.reachability import Reach
+    from shoal.club.relaying import serve
     from shoal.transport.peering.invitation import Invitation
 
     def ready(relay_invitation: Invitation, where: str) -> None:

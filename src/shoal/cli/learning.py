@@ -48,8 +48,8 @@ def learn(
     and --workers apply to jobs only; a run has its own cluster and settings.
     """
     from shoal.analysis.probe.profile import save
-    from shoal.planners._profile import Profile, read
-    from shoal.runtime.preparation.prepare import load
+    from shoal.planners.costs.profile import Profile, read
+    from shoal.preparation.prepare import load
 
     check_target(out)
     if out.exists():
@@ -74,7 +74,7 @@ def _of_run(path: Path) -> Case:
     from shoal.analysis.explain.recorded import recorded
     from shoal.analysis.report.measured import run_folder
     from shoal.planners import planning
-    from shoal.planners._experience import case_of
+    from shoal.planners.costs.experience import case_of
 
     run = recorded(run_folder(path))
     job, cluster, plan = run.prepared.job, run.prepared.cluster, run.prepared.plan
@@ -85,7 +85,7 @@ def _of_run(path: Path) -> Case:
 def _of_job(job: Job, cluster: Cluster, tell: Tell) -> Case:
     from shoal.analysis.predict.planners import candidates
     from shoal.planners import planning
-    from shoal.planners._experience import case_of
+    from shoal.planners.costs.experience import case_of
 
     job = settled(job, cluster, tell=tell)
     found = candidates(job, cluster, progress=tell)

@@ -50,9 +50,9 @@ from shoal.cli import (  # noqa: F401 - each adds its commands to `app`
     worth,
 )
 from shoal.cli.commands import app
+from shoal.devices.heap import reserve_less
 from shoal.errors import Notice, PeerLost, ShoalError, UserError, explaining_a_full_disk
-from shoal.runtime.processes.external.ranks import place
-from shoal.utils.heap import reserve_less
+from shoal.processes.external.ranks import place
 from shoal.utils.imports import own_lines
 from shoal.utils.signals import exit_on_second_interrupt
 from shoal.utils.terminal import echo

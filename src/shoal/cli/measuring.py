@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from shoal.devices.hardware import DEVICE_HINT, parse_device
 from shoal.errors import UserError
-from shoal.utils.devices import DEVICE_HINT, parse_device
 
 if TYPE_CHECKING:
     import torch

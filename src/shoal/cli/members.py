@@ -7,13 +7,13 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from shoal.errors import UserError
-from shoal.runtime.roster.club import ClubMember, RunProgress
-from shoal.runtime.roster.credentials import MemberView, NetworkFolder, View
-from shoal.runtime.roster.machines import machines_of
+from shoal.hub.transfer_rate import DownloadStatus
+from shoal.roster.club import ClubMember, RunProgress
+from shoal.roster.credentials import MemberView, NetworkFolder, View
+from shoal.roster.machines import machines_of
 from shoal.transport.peering.keys import key_part
 from shoal.utils import registry
 from shoal.utils.text import Table, count, nats, size, stopwatch
-from shoal.utils.transfer_rate import DownloadStatus
 
 LEAST_LOSS = 0.0005
 """Less packet loss would be shown as 0.0%."""

@@ -31,7 +31,7 @@ PEERS_EXAMPLES = "\b\nExample:\n  shoal peers"
 @app.command(epilog=LEAVE_EXAMPLES, short_help="Leave the run; the other members continue.")
 def leave(run: ElasticRun = None) -> None:
     """Leave the elastic run on this machine, like Ctrl-C in its terminal. The other members continue."""
-    from shoal.runtime.roster.active_runs import find, is_going_on
+    from shoal.roster.active_runs import find, is_going_on
 
     there = find(run)
     there.ask_to_leave()
@@ -55,9 +55,9 @@ def end(
 
     If this machine has left the run, it returns to tell them. If they have finished, it gets their model instead.
     """
+    from shoal.roster.active_runs import active_run, find
+    from shoal.roster.credentials import NetworkFolder
     from shoal.runtime.loop.reporting import except_for
-    from shoal.runtime.roster.active_runs import active_run, find
-    from shoal.runtime.roster.credentials import NetworkFolder
 
     folder = find(None).folder if run is None else run
     network = NetworkFolder(folder)
@@ -77,8 +77,8 @@ def end(
 def _end_active(folder: Path) -> Sequence[str]:
     """Have the workers in `folder` end their run. Returns the members that they could not tell."""
     from shoal.analysis.report.summary import Summary
-    from shoal.runtime.roster.active_runs import is_going_on
-    from shoal.runtime.roster.credentials import NetworkFolder
+    from shoal.roster.active_runs import is_going_on
+    from shoal.roster.credentials import NetworkFolder
     from shoal.runtime.worker import RunFolder
 
     earlier = Summary.read(RunFolder(folder))
@@ -102,9 +102,9 @@ def peers(run: ElasticRun = None, as_json: AsJson = False) -> None:
     describe this machine's link to it now.
     """
     from shoal.cli.members import peer_lines, progress_line
-    from shoal.runtime.roster.active_runs import find
-    from shoal.runtime.roster.club import RunProgress, club_members
-    from shoal.runtime.roster.credentials import NetworkFolder
+    from shoal.roster.active_runs import find
+    from shoal.roster.club import RunProgress, club_members
+    from shoal.roster.credentials import NetworkFolder
 
     there = find(run)
     network = NetworkFolder(there.folder)

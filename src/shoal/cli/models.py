@@ -23,7 +23,7 @@ from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
     from shoal.job import Job
-    from shoal.planners._profile import Timing
+    from shoal.planners.costs.profile import Timing
 
 GRAPH_EXAMPLES = """\
 \b
@@ -99,8 +99,8 @@ def profile(
     from shoal.analysis.probe.fusion import time_fusion
     from shoal.analysis.probe.profile import profile as measure
     from shoal.analysis.probe.profile import save
-    from shoal.planners._profile import Profile, read
-    from shoal.runtime.preparation.slots import cluster_of, on_this_machine, with_threads
+    from shoal.planners.costs.profile import Profile, read
+    from shoal.preparation.slots import cluster_of, on_this_machine, with_threads
 
     loaded = jobs.load(job, all_overrides(job, overrides, recipe=recipe))
     pretrained = loaded.model.pretrained is not None

@@ -17,7 +17,7 @@ from shoal.utils.terminal import echo
 from shoal.utils.units import parse_option, seconds
 
 if TYPE_CHECKING:
-    from shoal.runtime.roster.credentials import NetworkFolder
+    from shoal.roster.credentials import NetworkFolder
 
 INVITE_EXAMPLES = """\
 \b
@@ -60,8 +60,8 @@ def invite(
 
     A revocation reaches all members in about a second. Machines that have already joined with the invitation stay.
     """
-    from shoal.runtime.roster.active_runs import find
-    from shoal.runtime.roster.credentials import NetworkFolder
+    from shoal.roster.active_runs import find
+    from shoal.roster.credentials import NetworkFolder
 
     there = find(run)
     network = NetworkFolder(there.folder)
@@ -96,8 +96,8 @@ def expel(
     returns. Nobody can expel the host.
     """
     from shoal.cli.members import machine_named
-    from shoal.runtime.roster.active_runs import find
-    from shoal.runtime.roster.credentials import NetworkFolder
+    from shoal.roster.active_runs import find
+    from shoal.roster.credentials import NetworkFolder
     from shoal.transport.peering.keys import key_part
 
     network = NetworkFolder(find(run).folder)
@@ -145,8 +145,8 @@ def organisers(
     invitations, and prints a new one.
     """
     from shoal.cli.members import machines_with
-    from shoal.runtime.roster.active_runs import find
-    from shoal.runtime.roster.credentials import NetworkFolder
+    from shoal.roster.active_runs import find
+    from shoal.roster.credentials import NetworkFolder
 
     if everybody and (reserve or add or remove):
         raise UserError("it contradicts the other options", key="--everybody", hint="give it alone")
@@ -182,8 +182,8 @@ def _key_parts(words: list[str] | None, network: NetworkFolder, flag: str) -> se
 
 def _new_invitation(network: NetworkFolder, validity_s: float) -> tuple[str, dict[str, Any]]:
     """Create one, and return it for people and for programs."""
+    from shoal.club.reachability import access_of
     from shoal.launcher.invitation_texts import invitation_json, offer_text
-    from shoal.runtime.members.reachability import access_of
 
     invitation = network.invite(time.time() + validity_s)
     access = access_of(invitation, network)

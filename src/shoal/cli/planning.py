@@ -70,7 +70,7 @@ def plan(
 
     Nothing is trained. Times come from the cluster file, and from `shoal plan --measure` if plan.profile is set.
     """
-    from shoal.runtime.processes.preloading import import_libraries, modules_for
+    from shoal.processes.preloading import import_libraries, modules_for
 
     silence = Silence()
     with starting(silent=as_json, silence=silence):
@@ -78,7 +78,7 @@ def plan(
     from shoal.analysis.report.comparison import comparison_json, comparison_lines
     from shoal.analysis.report.planning import bucket_line, constants, plan_json, plan_lines
     from shoal.analysis.report.predicting import remarks
-    from shoal.runtime.preparation.prepare import load
+    from shoal.preparation.prepare import load
 
     if out is not None:
         _check_out(out)
@@ -173,7 +173,7 @@ def _make(before: Job, cluster: Cluster, *, rehearse: bool, tell: Tell) -> _Plan
     from shoal.analysis.predict.planners import fitted, predicted
     from shoal.analysis.predict.policy import chooses_placement, joint_comparison
     from shoal.job import AUTO
-    from shoal.runtime.preparation.checked_plans import located
+    from shoal.preparation.checked_plans import located
 
     def planned(job: Job) -> Plan:
         return located(job, lambda: predicted(job, cluster, rehearse=rehearse))

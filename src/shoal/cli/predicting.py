@@ -137,8 +137,8 @@ def predict(
     from shoal.analysis.report.predicting import crossover_lines, forecast_lines
     from shoal.analysis.report.shortlist import SWEEP, shortlist_lines
     from shoal.planners import planning
-    from shoal.runtime.preparation.checked_plans import located
-    from shoal.runtime.preparation.prepare import load
+    from shoal.preparation.checked_plans import located
+    from shoal.preparation.prepare import load
 
     _check_names(mixings or (), topologies or (), codecs or (), planners or ())
     wanted = Wanted(

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from shoal.analysis.probe.protocol import Progress
     from shoal.cluster import Cluster
     from shoal.launcher.startup import ForkServer
-    from shoal.runtime.processes.external.ranks import RankInfo
+    from shoal.processes.external.ranks import RankInfo
 
 EXAMPLES = """\
 \b
@@ -91,7 +91,7 @@ def probe(
     participating machines and the links between them, and rank 0 writes the file.
     """
     from shoal.launcher.startup import fork_server
-    from shoal.runtime.processes.external.ranks import place
+    from shoal.processes.external.ranks import place
 
     here = place()
     server = context.with_resource(fork_server()) if here is None else None
@@ -173,9 +173,9 @@ def _measure(
     from shoal.analysis.probe.measure import Spec, measure
     from shoal.analysis.probe.one_peer import take_part
     from shoal.cluster import local
-    from shoal.runtime.preparation.slots import Slot, threads_each
-    from shoal.runtime.processes.external.gather import gathered
-    from shoal.runtime.worlds.slurm import as_torchrun
+    from shoal.preparation.slots import Slot, threads_each
+    from shoal.processes.external.gather import gathered
+    from shoal.worlds.slurm import as_torchrun
 
     # A later `shoal train` under the same launcher gives rank n the n-th device in sorted order, so devices are named
     # after their ranks rather than their hosts.

@@ -60,9 +60,9 @@ def replay(
     compute other bits.
     """
     from shoal.analysis.report import Live, Progress
-    from shoal.runtime.preparation.prepare import read
-    from shoal.runtime.processes.logs import last_session, last_versions, read_events
-    from shoal.runtime.processes.messages import failure
+    from shoal.preparation.prepare import read
+    from shoal.processes.logs import last_session, last_versions, read_events
+    from shoal.processes.messages import failure
     from shoal.runtime.worker import RunFolder
     from shoal.simulation.jobs import Recording
     from shoal.simulation.jobs import replay as run_again

@@ -86,7 +86,7 @@ def operators(
     from shoal.analysis.profiled.operators import learn
     from shoal.analysis.profiled.reading import find
     from shoal.core.durations.fit import check_installed
-    from shoal.planners._profile import Profile, read
+    from shoal.planners.costs.profile import Profile, read
 
     if job is None and overrides:
         raise UserError("there is no job to change", key="--set", value=overrides[0], hint="name a job file")
@@ -169,7 +169,7 @@ def attained(
     from shoal import cluster as clusters
     from shoal.analysis.explain.attained import attained as speeds_of
     from shoal.analysis.report.measured import run_folder
-    from shoal.runtime.preparation.prepare import read
+    from shoal.preparation.prepare import read
 
     folder = run_folder(run)
     check_target(out)

@@ -22,7 +22,7 @@ from shoal.utils.waiting import starting, waiting
 
 if TYPE_CHECKING:
     from shoal.job import Job
-    from shoal.runtime.preparation.job_writing import Setting
+    from shoal.preparation.job_writing import Setting
 
 EXAMPLES = """\
 \b
@@ -76,7 +76,7 @@ def worth(
     Only the model's configuration and tokenizer are downloaded. The speeds of the cards come from published figures.
     """
     from shoal.cluster.cards import main_memory_of, named_cards, uplink_of
-    from shoal.runtime.processes.preloading import import_libraries, pretrained_modules
+    from shoal.processes.preloading import import_libraries, pretrained_modules
 
     _check_kind_of_run(model, size, tokens=tokens, records=records)
     if not card_names:
@@ -94,7 +94,7 @@ def worth(
         from shoal.analysis.predict.worth import predict_worth
         from shoal.analysis.report.worth import worth_lines
         from shoal.core import resolution
-        from shoal.runtime.preparation.pretraining.dial import dial_of
+        from shoal.preparation.pretraining.dial import dial_of
         from shoal.utils.text import to_json
 
     with waiting("predicting", silent=as_json), resolution.resolving():
@@ -134,8 +134,8 @@ def _check_kind_of_run(model: str | None, size: str | None, *, tokens: str | Non
 def _finetuning_job(model: str, files: Sequence[str], overrides: Sequence[str], records: int) -> tuple[Job, bool]:
     """The job of ``shoal finetune``, and whether its frozen weights may be quantised."""
     from shoal.core import loading
-    from shoal.runtime.preparation import finetuning
-    from shoal.runtime.preparation.holding import FROZEN
+    from shoal.preparation import finetuning
+    from shoal.preparation.holding import FROZEN
 
     settings = finetuning.choose(model, files, overrides, shares_data=True, workers=1, trains=False)
     job = loading.with_steps(finetuning.chosen_job(settings))
@@ -146,7 +146,7 @@ def _finetuning_job(model: str, files: Sequence[str], overrides: Sequence[str], 
 
 def _lengthened(job: Job, settings: Sequence[Setting], records: int) -> Job:
     """`job`, which is for `MOST_WRITTEN` records, with the steps for so many `records` unless the user has set them."""
-    from shoal.runtime.preparation.choices.length import epochs_for
+    from shoal.preparation.choices.length import epochs_for
 
     epochs = next((setting for setting in settings if setting.key == "run.epochs"), None)
     if epochs is None:

@@ -1,4 +1,5 @@
-"""The cluster file, ``cluster.toml``: devices, hosts, islands and the links between them."""
+"""The cluster file, ``cluster.toml``: devices, hosts, islands and the links between them. Measuring a cluster belongs
+to `shoal.analysis.probe`."""
 
 from shoal.cluster.build import load, parse
 from shoal.cluster.cluster import Cluster, Device, Host, Island, Link, Links, Rule, roofline_s

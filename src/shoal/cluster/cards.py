@@ -19,8 +19,8 @@ from dataclasses import dataclass, replace
 from shoal.cluster.build import OTHER_MEMORY_BANDWIDTH
 from shoal.cluster.cluster import Cluster, Device, Links, Rule
 from shoal.cluster.local import LOOPBACK, gathered
+from shoal.devices.hardware import GpuInfo
 from shoal.errors import UserError
-from shoal.utils.devices import GpuInfo
 from shoal.utils.units import BANDWIDTH, BYTES, parse_option
 
 ATTAINED = 1.35

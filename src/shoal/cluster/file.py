@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidatorFunctionWrapHandler, WrapValidator
 
-from shoal.utils.devices import kinds
+from shoal.devices.hardware import kinds
 from shoal.utils.units import (
     Bandwidth,
     ByteCount,

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from shoal.cluster.build import OTHER_MEMORY_BANDWIDTH, expand
 from shoal.cluster.cluster import Cluster, Device, Host, Island, Links, Rule
+from shoal.devices.hardware import GpuInfo, shares_host_memory
 from shoal.errors import UserError
-from shoal.utils.devices import GpuInfo, shares_host_memory
 
 FLOPS = 20e9
 MEMORY_BYTES = 4 * 1024.0**3

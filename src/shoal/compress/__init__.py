@@ -1,4 +1,5 @@
-"""Codecs that compress the tensors sent between devices.
+"""Codecs that compress the tensors sent between devices. What is sent, and to whom, is decided in `shoal.mixing` and
+`shoal.runtime.step`.
 
 A codec is a stateless pair of functions from a tensor to a `Packet` and back. Each public module is one codec, listed
 by ``shoal list compress``; ``strategy(options)`` constructs it, and `parse` reconstructs it from its name. Error

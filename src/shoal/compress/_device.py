@@ -9,8 +9,8 @@ from __future__ import annotations
 import torch
 from torch import Generator, Tensor
 
-from shoal.utils.finite import finite
-from shoal.utils.gpu import has_streams
+from shoal.devices.gpu import has_streams
+from shoal.tensors.finite import finite
 
 
 def at_hand(x: Tensor) -> bool:

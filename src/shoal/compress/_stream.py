@@ -9,7 +9,7 @@ from shoal.compress._device import at_hand
 from shoal.compress._lossy import wide
 from shoal.compress._protocol import Codec, Packet
 from shoal.errors import UserError
-from shoal.utils.finite import finite
+from shoal.tensors.finite import finite
 
 
 class Stream:

@@ -13,7 +13,7 @@ from torch import Generator, Tensor
 
 from shoal.compress._device import at_hand, checked
 from shoal.compress._lossy import Layout, Lossy, wide
-from shoal.utils.finite import finite
+from shoal.tensors.finite import finite
 from shoal.utils.registry import NoOptions
 
 _TOP = 15  # the largest magnitude is scaled to [2¹⁴, 2¹⁵), and cannot round up to fp16's infinity

@@ -18,8 +18,8 @@ from torch.nn import functional as F
 
 from shoal.compress._device import at_hand, propagate_nan
 from shoal.compress._lossy import CodecOptions, Layout, Lossy, wide
-from shoal.utils.finite import finite
-from shoal.utils.gpu import to_device
+from shoal.devices.gpu import to_device
+from shoal.tensors.finite import finite
 
 _SEED = 0x10_7A_9C
 """Seeds the random start if no generator is given."""

@@ -27,7 +27,7 @@ from shoal.compress._device import checked
 from shoal.compress._lossy import CodecOptions, Layout, Lossy, received, wide
 from shoal.compress._protocol import Packet
 from shoal.compress.rotated import GROUP, _product, _rotation
-from shoal.utils.gpu import to_device
+from shoal.devices.gpu import to_device
 
 PLANE_BYTES = GROUP // 8
 """One bit of each value of a group."""

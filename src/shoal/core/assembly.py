@@ -22,15 +22,19 @@ from shoal.core.graph.layers import module_layers
 from shoal.core.tasks import load_task
 from shoal.data.packing import Packed, fill_of
 from shoal.data.tokenizer import has_tokenizer, load_tokenizer
+from shoal.devices import kernels
 from shoal.errors import Notice, UserError
+from shoal.hub import added_tokens, repositories
 from shoal.job import Job, published
 from shoal.job.model import PRETRAINED
-from shoal.models import freezing, lean, local, lora, multimodal, vocabulary
-from shoal.models.compact import compact
+from shoal.models import freezing, lean, local, multimodal, vocabulary
+from shoal.models.adapters import lora
+from shoal.models.frozen.compact import compact
 from shoal.models.losses import IGNORE, masked_token
 from shoal.models.trained import digests
 from shoal.tasks import Task
-from shoal.utils import added_tokens, hub, kernels, placeholders, registry
+from shoal.tensors import placeholders
+from shoal.utils import registry
 from shoal.utils.imports import call, explained, resolve
 
 
@@ -58,7 +62,7 @@ def has_placeholders(job: Job) -> bool:
 
 
 def has_weights(job: Job) -> bool:
-    return hub.has_weights(published.model_folder(job))
+    return repositories.has_weights(published.model_folder(job))
 
 
 def with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[object] | None = None) -> LoadedJob:

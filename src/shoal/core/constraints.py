@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from shoal.data.tokenizer import Bytes, Tokenizer
-from shoal.models.sampling import Constraint, Prompt
+from shoal.models.generation.sampling import Constraint, Prompt
 from shoal.utils.grammar_trial import ByteTokens, new_matcher
 from shoal.utils.installation import install_command
 

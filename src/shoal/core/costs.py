@@ -24,10 +24,10 @@ from shoal.core.graph.loss import Loss, total_and_weight
 from shoal.core.graph.modules.recomputing import recomputing
 from shoal.core.graph.modules.shortening import Run, extrapolated
 from shoal.core.graph.opgraph import Op, OpGraph, Value, group
+from shoal.devices.torch_private import own_parameters, sparse_count, storage_id, tree_leaves
 from shoal.errors import UserError
 from shoal.memory import WORKING_DTYPE
-from shoal.utils.copies import unchanged
-from shoal.utils.torch_private import own_parameters, sparse_count, storage_id, tree_leaves
+from shoal.tensors.copies import unchanged
 
 WHOLE = "all"
 """The name of the whole model as one operator."""

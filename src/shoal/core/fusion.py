@@ -19,10 +19,10 @@ from torch import nn
 
 from shoal.core.graph.layers import repeated
 from shoal.core.plan import Plan
+from shoal.devices.torch_private import is_compiler_error
 from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.utils import schema
-from shoal.utils.torch_private import is_compiler_error
 
 COMPILERS = ("g++", "clang++", "c++", "cl")
 NO_COMPILER = "no operator fusion: torch.compile needs a C++ compiler, and none was found; install g++ or set CXX"

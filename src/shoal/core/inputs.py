@@ -4,7 +4,7 @@
       inputs.json      a `Record`
       data.tokens      the tokenised data, unless it is private
       data.index  shards/     instead, of a sharded corpus: its index, its first block and its held-out shard
-      tokenizer…  template.jinja  adapter/  weights.safetensors     see `shoal.runtime.preparation.relocation`
+      tokenizer…  template.jinja  adapter/  weights.safetensors     see `shoal.preparation.relocation`
       pretrained/      a joined member's part of the base model: see `shoal.models.partial.keep`
 
 A job that was read from a run folder knows this folder (`Job.inputs`). Nothing in it is sent to other machines.
@@ -78,7 +78,7 @@ class Record(BaseModel):
         digest: of the corpus; of private data, `contents_of`.
         outline: None if a source of the user's has classes or padding of its own types.
         reading: the `READING` that the run's copy of its data conforms to.
-        earlier_digest: the `digest` before the copy was adapted to that; see `shoal.runtime.preparation.rereading`.
+        earlier_digest: the `digest` before the copy was adapted to that; see `shoal.preparation.rereading`.
             Such a copy is read instead of the files, which might give other held-out data.
         has_left_out: the adapted copy may still hold text from files that are left out, so members must not get it.
     """

@@ -23,16 +23,18 @@ from shoal.core.graph import fake_tensors
 from shoal.core.tasks import load_task
 from shoal.data.sources import as_corpus
 from shoal.data.tokens import cache_folder
+from shoal.devices import kernels
+from shoal.devices.gpu import AUTOCAST
 from shoal.errors import Notice, ShoalError, UserError
 from shoal.job import Job, published
 from shoal.job.paths import value_of
 from shoal.models import hugging_face, weight_files
 from shoal.models.partial import if_partial
 from shoal.tasks import Task
-from shoal.utils import cgroups, kernels, placeholders, registry
-from shoal.utils.gpu import AUTOCAST
+from shoal.tensors import placeholders
+from shoal.tensors.storage import is_base_weight, is_dense, pieces, plain, sketch
+from shoal.utils import cgroups, registry
 from shoal.utils.imports import explained
-from shoal.utils.tensors import is_base_weight, is_dense, pieces, plain, sketch
 
 if TYPE_CHECKING:
     from shoal.core.graph.choice import Graph, Preference
@@ -61,7 +63,7 @@ def skeleton(
     weights: bool = True,
     corpus: data.Corpus | None = None,
 ) -> LoadedJob:
-    """As `load`, but the weights of ``model.pretrained`` are placeholders; see `shoal.utils.placeholders`.
+    """As `load`, but the weights of ``model.pretrained`` are placeholders; see `shoal.tensors.placeholders`.
 
     Args:
         within: entered while the model is made.

@@ -22,7 +22,7 @@ from shoal.data.tokenizer import Tokenizer, load_tokenizer
 from shoal.data.turns import SYSTEM, Conversation, Turn
 from shoal.job import Job, published
 from shoal.job.phases import trains_own_model
-from shoal.models.decoding import Prompt
+from shoal.models.generation.decoding import Prompt
 
 MAX_TOKENS = 1024
 """Of an answer, unless the user sets a limit or training had a higher one."""

@@ -7,7 +7,7 @@ from statistics import NormalDist
 from typing import TYPE_CHECKING, Any
 
 from shoal.data.packing import DYNAMIC
-from shoal.utils.devices import stores_attention_scores
+from shoal.devices.hardware import stores_attention_scores
 
 if TYPE_CHECKING:
     from shoal.core.plan import Plan

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from shoal import memory
 from shoal.cluster import Device
 from shoal.core.plan import MemorySettings, Page, Plan, Segment
+from shoal.devices.hardware import shares_host_memory
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.memory import Below, Move, Part
 from shoal.utils import registry
-from shoal.utils.devices import shares_host_memory
 from shoal.utils.registry import Chosen
 
 FORWARD, BACKWARD = 1, 2

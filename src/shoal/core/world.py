@@ -1,7 +1,7 @@
 """The `World`: a worker's only interface to time, messages, computation, randomness and the event log.
 
 Workers and their protocols are ordinary ``async def`` code, so the same code runs in real processes
-(`shoal.runtime.worlds.process`) and in a simulation on a virtual clock (`shoal.simulation.virtual.world`). With a
+(`shoal.worlds.process`) and in a simulation on a virtual clock (`shoal.simulation.virtual.world`). With a
 synchronous algorithm both give bit-identical parameters, on one kind of machine with the same number of threads.
 
 Rules that both worlds rely on:
@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 from torch import Generator, Tensor, device
 
 from shoal.errors import BadMessage, Late
-from shoal.utils.finite import finite as all_finite
+from shoal.tensors.finite import finite as all_finite
 
 if TYPE_CHECKING:
     from shoal.memory import Move

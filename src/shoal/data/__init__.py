@@ -1,4 +1,5 @@
-"""Training data: corpora, tokenizers, token files, and the assignment of samples to steps and workers.
+"""Training data: corpora, tokenizers, token files, and the assignment of samples to steps and workers. Heads and losses
+belong to `shoal.tasks`.
 
 A step's samples are a pure function of (seed, step) and, in an elastic run, of the work lost with failed workers.
 """

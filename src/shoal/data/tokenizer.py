@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.errors import UserError
-from shoal.utils.hub import PROCESSOR_TEMPLATE, TOKENIZER_FILES, VOCABULARIES
+from shoal.hub.repositories import PROCESSOR_TEMPLATE, TOKENIZER_FILES, VOCABULARIES
 from shoal.utils.installation import install_command
 
 CHUNK = 1 << 20

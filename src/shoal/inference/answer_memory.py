@@ -12,12 +12,12 @@ from dataclasses import dataclass
 import torch
 from torch import nn
 
+from shoal.devices.hardware import GpuInfo, stores_attention_scores
 from shoal.models import weight_files
-from shoal.models.compact import HALVES, Matrix
-from shoal.models.decoding import TRAINING_BATCH, ModelInterface, cache_elements
-from shoal.models.stored import tile_elements
-from shoal.planners.overhead import CONTEXT_BYTES, is_miniature
-from shoal.utils.devices import GpuInfo, stores_attention_scores
+from shoal.models.frozen.compact import HALVES, Matrix
+from shoal.models.frozen.stored import tile_elements
+from shoal.models.generation.decoding import TRAINING_BATCH, ModelInterface, cache_elements
+from shoal.planners.memory.overhead import CONTEXT_BYTES, is_miniature
 
 CACHE_SHARE = 0.6
 PASS_SHARE = 0.25

@@ -13,16 +13,18 @@ from torch import Tensor, nn
 
 from shoal import memory
 from shoal.core.tasks import load_task
+from shoal.devices import hardware, heap
+from shoal.devices.gpu import AUTOCAST
+from shoal.devices.hardware import GpuInfo
+from shoal.devices.torch_private import own_buffers
 from shoal.errors import UserError
 from shoal.inference.answer_memory import Layout, demand_of, resident_layout, streaming_layout
 from shoal.job import AUTO, Job, published
 from shoal.models import hugging_face, weight_files
-from shoal.models.compact import half_matrices, in_float16
-from shoal.utils import cgroups, devices, heap, placeholders
-from shoal.utils.devices import GpuInfo
-from shoal.utils.gpu import AUTOCAST
+from shoal.models.frozen.compact import half_matrices, in_float16
+from shoal.tensors import placeholders
+from shoal.utils import cgroups
 from shoal.utils.text import size
-from shoal.utils.torch_private import own_buffers
 
 USABLE = 0.8
 """The share of main memory that weights may take. The rest is for the cache and for other programs."""
@@ -84,7 +86,7 @@ def choose_placement(job: Job, build: Callable[[Job], nn.Module], use: Use) -> t
         TooLarge: there is none.
     """
     main_bytes = min(cgroups.memory_bytes(), heap.usable_bytes())
-    gpus = [devices.with_free_memory(gpu) for gpu in devices.gpus() if gpu.float64 or job.run.precision != "float64"]
+    gpus = [hardware.with_free_memory(gpu) for gpu in hardware.gpus() if gpu.float64 or job.run.precision != "float64"]
     gpu = max(gpus, key=lambda gpu: gpu.memory_bytes, default=None)
     job = _widened(job, _AMPLE * main_bytes) if gpu is None else job
     model = build(job)
@@ -122,7 +124,7 @@ class _OnGpu:
     def __init__(self, gpu: GpuInfo, job: Job, main_bytes: float) -> None:
         self._gpu = gpu
         self._job = job
-        self._main_bytes = 0.0 if devices.shares_host_memory(gpu.kind) else main_bytes
+        self._main_bytes = 0.0 if hardware.shares_host_memory(gpu.kind) else main_bytes
         self._in_float16 = job.run.precision == AUTO and gpu.float16 and not gpu.bfloat16 and load_task(job).generates
 
     def choose(

@@ -16,20 +16,20 @@ from shoal.core.prompts import Prompting
 from shoal.core.state import checkpoint as checkpoints
 from shoal.core.tasks import load_task
 from shoal.core.world import Peer
+from shoal.devices.gpu import limit_memory
 from shoal.errors import Notice, UserError
+from shoal.export import export
 from shoal.inference.answer_weights import TooLarge, Use
 from shoal.inference.local_model import LocalModel
 from shoal.job import Job, published
-from shoal.runtime.export import export
+from shoal.preparation.prepare import Prepared
+from shoal.processes import mailbox
+from shoal.processes.answerer import Answerer
+from shoal.processes.forkserver import ForkServer
+from shoal.processes.processes import Ending, child_command, launch
+from shoal.roster.active_runs import is_going_on
 from shoal.runtime.loop.chat_session import OPERATOR_GRAPH
-from shoal.runtime.preparation.prepare import Prepared
-from shoal.runtime.processes import mailbox
-from shoal.runtime.processes.answerer import Answerer
-from shoal.runtime.processes.forkserver import ForkServer
-from shoal.runtime.processes.processes import Ending, child_command, launch
-from shoal.runtime.roster.active_runs import is_going_on
 from shoal.runtime.step.generation import can_generate, longest_context
-from shoal.utils.gpu import limit_memory
 from shoal.utils.signals import StopSignals
 from shoal.utils.system import command_line
 

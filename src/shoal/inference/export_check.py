@@ -24,21 +24,24 @@ from shoal.core.state.checkpoint import Found
 from shoal.core.tasks import load_task
 from shoal.core.world import Peer
 from shoal.data.packing import Packed
+from shoal.devices import heap, kernels
+from shoal.devices.gpu import gpu_of, in_turn, is_gpu, is_out_of_memory, release_cache
 from shoal.errors import Notice, UserError
+from shoal.export import comparison, export, export_files
+from shoal.export.comparison import Check, Mismatch
+from shoal.export.writing import Draft, saved_part
 from shoal.inference.answer_weights import USABLE, Placement, TooLarge, Use, Weights, choose_placement
 from shoal.job import Job, published
-from shoal.models import dequantized, hugging_face, lean, short_convolution, vocabulary, weight_files
+from shoal.models import hugging_face, lean, short_convolution, vocabulary, weight_files
 from shoal.models.build import Loss
-from shoal.models.compact import HALVES, compact
+from shoal.models.frozen import dequantized
+from shoal.models.frozen.compact import HALVES, compact
 from shoal.models.lean import head
 from shoal.models.losses import ReferenceLoss
 from shoal.models.miniature import describe
-from shoal.runtime.export import comparison, export, export_files
-from shoal.runtime.export.comparison import Check, Mismatch
-from shoal.runtime.export.writing import Draft, saved_part
-from shoal.utils import cgroups, heap, kernels, placeholders, progress
-from shoal.utils.gpu import gpu_of, in_turn, is_gpu, is_out_of_memory, release_cache
-from shoal.utils.tensors import mark_base_weight
+from shoal.tensors import placeholders
+from shoal.tensors.storage import mark_base_weight
+from shoal.utils import cgroups, progress
 
 SAMPLES = 8
 POSITIONS = 2048

@@ -16,18 +16,18 @@ from shoal.data.hub_datasets.names import origins_of
 from shoal.data.shards import Mixture, read_index
 from shoal.data.shards.corpus import KEPT_INDEX
 from shoal.data.shards.sources import name_of
+from shoal.elastic.layout import is_pooled
 from shoal.errors import UserError
+from shoal.export import export, export_files, licences, publishing, task_scores
+from shoal.export.comparison import Check
 from shoal.inference.export_check import Checker
 from shoal.job import Job
 from shoal.job.phases import Phase, is_phase, of_model
-from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.export import export, export_files, licences, publishing, task_scores
-from shoal.runtime.export.comparison import Check
-from shoal.runtime.preparation.prepare import read
-from shoal.runtime.preparation.relocation import check_base_model
-from shoal.runtime.processes.logs import objects
-from shoal.runtime.roster.club import EXPELLED, club_members
-from shoal.runtime.roster.credentials import NetworkFolder
+from shoal.preparation.prepare import read
+from shoal.preparation.relocation import check_base_model
+from shoal.processes.logs import objects
+from shoal.roster.club import EXPELLED, club_members
+from shoal.roster.credentials import NetworkFolder
 from shoal.runtime.worker import RunFolder
 
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}

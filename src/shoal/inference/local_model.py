@@ -19,20 +19,20 @@ from shoal.core.inputs import Outline, OutlinedCorpus
 from shoal.core.state.checkpoint import Found
 from shoal.core.tasks import load_task
 from shoal.core.world import Peer
+from shoal.devices.gpu import Gpu, autocast, gpu_of, in_turn, is_out_of_memory
 from shoal.errors import Notice, ShoalError, UserError
+from shoal.export import export
 from shoal.inference.answer_weights import Use, Weights, choose_placement
 from shoal.job import Job, published
-from shoal.models.batching import Batching, Draft, next_tokens
-from shoal.models.compact import compact
-from shoal.models.decoding import Decoder, Prompt, answering
-from shoal.runtime.export import export
+from shoal.models.frozen.compact import compact
+from shoal.models.generation.batching import Batching, Draft, next_tokens
+from shoal.models.generation.decoding import Decoder, Prompt, answering
+from shoal.processes.answerer import Answerer, Replies
 from shoal.runtime.loop.chat_session import Reply, missing_base
-from shoal.runtime.processes.answerer import Answerer, Replies
 from shoal.runtime.step.compute import precision
 from shoal.tasks._base import Prediction, Predictor
-from shoal.utils import placeholders
-from shoal.utils.gpu import Gpu, autocast, gpu_of, in_turn, is_out_of_memory
-from shoal.utils.tensors import is_base_weight
+from shoal.tensors import placeholders
+from shoal.tensors.storage import is_base_weight
 
 BATCH_TOKENS = 8192
 """The most tokens in the cache of a batch, unless a GPU's memory decides."""
@@ -45,7 +45,7 @@ class LocalModel(Answerer):
 
     Args:
         checkpoint: None for the pretrained model that the job names.
-        peer: as for `shoal.runtime.export.export.export`.
+        peer: as for `shoal.export.export.export`.
 
     Raises:
         TooLarge: before any weight is read.

@@ -1,4 +1,5 @@
-"""Thin integrations of the wrapper (`shoal.dropin`) with training frameworks, each installed as an extra.
+"""Thin integrations of the wrapper (`shoal.wrapper`) with training frameworks, each installed as an extra. The wrapper
+itself knows none of those frameworks.
 
 * `hugging_face`: `decentralized(Trainer, ...)`, and `prepare` for Accelerate loops (`accelerating`); extra ``hf``.
 * `lightning`: `ShoalStrategy`; extra ``lightning``.

@@ -14,10 +14,10 @@ from typing import Any
 
 import torch
 
-from shoal.dropin import DecentralizedDataParallel
-from shoal.dropin.optimizers import optimizers_of, parameters_of
-from shoal.dropin.wrapper import replica_of
 from shoal.integrations import wrapping
+from shoal.wrapper import DecentralizedDataParallel
+from shoal.wrapper.optimizers import optimizers_of, parameters_of
+from shoal.wrapper.wrapper import replica_of
 
 MEAN_HINT = "call accelerator.wait_for_everyone() first, or use `with model.averaged():`, on all processes"
 

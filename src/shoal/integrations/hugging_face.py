@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from shoal.dropin import DecentralizedDataParallel
-from shoal.dropin.optimizers import optimizers_of
-from shoal.dropin.wrapper import replica_of
 from shoal.errors import UserError
+from shoal.hub.transformers_private import INTERNAL_CALL, output_folder
 from shoal.integrations import accelerating, wrapping
-from shoal.utils.transformers_private import INTERNAL_CALL, output_folder
+from shoal.wrapper import DecentralizedDataParallel
+from shoal.wrapper.optimizers import optimizers_of
+from shoal.wrapper.wrapper import replica_of
 
 with wrapping.importing("accelerate", "transformers", extra="hf"):
     import accelerate

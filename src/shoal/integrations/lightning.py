@@ -14,11 +14,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from shoal.dropin import DecentralizedDataParallel
-from shoal.dropin.wrapper import replica_of
+from shoal.devices.torch_private import HANDLES_LOSS_SCALING
 from shoal.errors import UserError
 from shoal.integrations import wrapping
-from shoal.utils.torch_private import HANDLES_LOSS_SCALING
+from shoal.wrapper import DecentralizedDataParallel
+from shoal.wrapper.wrapper import replica_of
 
 with wrapping.importing("lightning", extra="lightning"):
     from lightning.pytorch import Callback

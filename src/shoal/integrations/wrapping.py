@@ -2,7 +2,7 @@
 
 The framework's checkpoint holds the mean model. If replicas differ (gossip), each process writes a file next to it with
 its optimizer states, its step counts, and the tensors in which it may differ from the mean, less the redundant ones
-(`shoal.dropin.packing`). Under all-reduce an empty file records that gradients went through torch.distributed, which
+(`shoal.wrapper.packing`). Under all-reduce an empty file records that gradients went through torch.distributed, which
 rounds sums differently from the ring.
 """
 
@@ -16,14 +16,14 @@ from typing import Any
 
 import torch
 
-from shoal.dropin import DecentralizedDataParallel, packing
-from shoal.dropin.ddp_interface import split_keywords
-from shoal.dropin.places import is_rank_zero
-from shoal.dropin.wrapper import replica_of
 from shoal.errors import UserError
 from shoal.mixing import traits_of
 from shoal.utils.files import writing
 from shoal.utils.installation import install_command
+from shoal.wrapper import DecentralizedDataParallel, packing
+from shoal.wrapper.ddp_interface import split_keywords
+from shoal.wrapper.places import is_rank_zero
+from shoal.wrapper.wrapper import replica_of
 
 
 @contextmanager

@@ -1,4 +1,5 @@
-"""The job file, ``job.toml``: model, data, optimizer and training strategies."""
+"""The job file, ``job.toml``: model, data, optimizer and training strategies. Choosing a job for a model and its data
+belongs to `shoal.preparation`."""
 
 from shoal.job.data import Data
 from shoal.job.job import Job, dump, load, template, validate_options, with_default_options

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import Notice
-from shoal.utils import hub
+from shoal.hub import repositories
 from shoal.utils.files import Source
 
 _TOKENIZER_MARKERS = ("tokenizer.json", "tokenizer_config.json")
@@ -18,7 +18,7 @@ _TOKENIZER_MARKERS = ("tokenizer.json", "tokenizer_config.json")
 
 def is_adapter(folder: Path) -> bool:
     """Whether `folder` holds an adapter and no model."""
-    return (folder / hub.ADAPTER_CONFIG).is_file() and not hub.has_weights(folder)
+    return (folder / repositories.ADAPTER_CONFIG).is_file() and not repositories.has_weights(folder)
 
 
 def continuing(source: Source, adapter: Path, base: Path) -> Source:
@@ -31,9 +31,9 @@ def continuing(source: Source, adapter: Path, base: Path) -> Source:
         UserError: the adapter's configuration is unreadable, or its base model cannot be found.
     """
     try:
-        saved = dict(json.loads((adapter / hub.ADAPTER_CONFIG).read_bytes()))
+        saved = dict(json.loads((adapter / repositories.ADAPTER_CONFIG).read_bytes()))
     except (OSError, ValueError, TypeError) as error:
-        problem = f"it holds an adapter whose {hub.ADAPTER_CONFIG} cannot be read"
+        problem = f"it holds an adapter whose {repositories.ADAPTER_CONFIG} cannot be read"
         raise source.error("model.pretrained", problem, hint="copy or download it again") from error
     raw = copy.deepcopy(dict(source.raw))
     model, data = raw["model"], raw.setdefault("data", {})
@@ -52,7 +52,7 @@ def _base_model(source: Source, name: str, adapter: Path, base: Path) -> str:
     for parent in (base, Path.cwd(), *adapter.parents, adapter) if name else ():
         if (parent / name / "config.json").is_file():
             return str(parent / name)
-    if hub.is_name(name, base):
+    if repositories.is_name(name, base):
         return name
     problem = f"it holds an adapter whose base model {name!r} is neither a folder here nor owner/name on the Hub"
     hint = f'name the base model here, and write model.adapt = {{ name = "lora", initial = "{adapter.name}" }}'

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import UserError
+from shoal.hub import added_tokens, repositories
 from shoal.job.adapters import continuing
 from shoal.job.job import Job, from_source
-from shoal.utils import added_tokens, hub
 
 TEXT_SOURCES = ("stdlib", "files", "shards", "records", "tokens")
 """Values of ``data.source`` whose tokens are those of ``data.tokenizer``."""
@@ -28,9 +28,9 @@ def model_folder(job: Job, *, weights: bool = False) -> Path:
     """
     name = job.model.pretrained
     assert name is not None
-    if not hub.is_name(name, job.base):
+    if not repositories.is_name(name, job.base):
         return job.base / name
-    return hub.snapshot(name, job.model.revision, "weights" if weights else "config", key="model.pretrained")
+    return repositories.snapshot(name, job.model.revision, "weights" if weights else "config", key="model.pretrained")
 
 
 def configuration(job: Job) -> dict[str, Any]:
@@ -67,7 +67,7 @@ def added_ids(job: Job) -> list[int]:
 
 def _named_tokenizer(job: Job) -> str:
     name = job.data.tokenizer
-    if not hub.is_name(name, job.base):
+    if not repositories.is_name(name, job.base):
         return name
     own = name == job.model.pretrained
     text = job.data.source in TEXT_SOURCES
@@ -75,13 +75,13 @@ def _named_tokenizer(job: Job) -> str:
         return str(model_folder(job))
     if not text:
         return name  # the user's own source interprets it
-    return str(hub.snapshot(name, model_folder(job).name if own else None, "tokenizer", key="data.tokenizer"))
+    return str(repositories.snapshot(name, model_folder(job).name if own else None, "tokenizer", key="data.tokenizer"))
 
 
 def origin(job: Job) -> tuple[str, str | None] | None:
     """The Hub name and revision of ``model.pretrained``; None unless it is a model on the Hub."""
     name = job.model.pretrained
-    return (name, job.model.revision) if name is not None and hub.is_name(name, job.base) else None
+    return (name, job.model.revision) if name is not None and repositories.is_name(name, job.base) else None
 
 
 def pinned(job: Job, *, weights: bool) -> Job:
@@ -89,9 +89,11 @@ def pinned(job: Job, *, weights: bool) -> Job:
 
     An adapter on the Hub is downloaded and replaced by its base model; see `shoal.job.adapters`.
     """
-    if job.model.pretrained is None or not hub.is_name(job.model.pretrained, job.base):
+    if job.model.pretrained is None or not repositories.is_name(job.model.pretrained, job.base):
         return job
-    if (adapter := hub.adapter_snapshot(job.model.pretrained, job.model.revision, key="model.pretrained")) is not None:
+    if (
+        adapter := repositories.adapter_snapshot(job.model.pretrained, job.model.revision, key="model.pretrained")
+    ) is not None:
         job = from_source(continuing(job.source, adapter, job.base)).model_copy(update={"folder": job.folder})
         if origin(job) is None:
             return job

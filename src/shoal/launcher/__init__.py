@@ -1,4 +1,5 @@
-"""The one way to start a run. The commands call it in their own process, and the Python API in a child (`child`).
+"""The one way to start a run, which the commands call in their own process and the Python API in a child. It orders the
+steps of a launch, and leaves their content to `shoal.preparation`, `shoal.club` and `shoal.processes`.
 
     status = launch(spec, emit)
 

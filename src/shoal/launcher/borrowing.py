@@ -8,16 +8,16 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from shoal.club.joining import label_of, this_machine
+from shoal.club.lending.dispatcher import Dispatcher
+from shoal.club.lending.loans import Loans
+from shoal.club.lending.protocol import POLL_S, STANDING
+from shoal.club.visit import register, relays_of
 from shoal.errors import UserError
 from shoal.launcher.events import Emit
 from shoal.launcher.internal.connecting import reach_of
 from shoal.launcher.relay_consent import with_consent
 from shoal.launcher.spec import Elastic
-from shoal.runtime.lending.dispatcher import Dispatcher
-from shoal.runtime.lending.loans import Loans
-from shoal.runtime.lending.protocol import POLL_S, STANDING
-from shoal.runtime.members.joining import label_of, this_machine
-from shoal.runtime.members.visit import register, relays_of
 from shoal.transport.peering.invitation import Contact, Invitation
 
 START_S = 20.0

@@ -24,8 +24,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, BinaryIO
 
+from shoal.devices import heap
 from shoal.errors import Notice, ShoalError, UserError, explaining_a_full_disk
-from shoal.utils import heap, system
+from shoal.utils import system
 from shoal.utils.imports import own_lines
 from shoal.utils.signals import exit_on_second_interrupt
 from shoal.utils.terminal import echo

@@ -14,7 +14,7 @@ from shoal.utils.progress import Tell
 if TYPE_CHECKING:
     from shoal.analysis.report import Progress, Summary
     from shoal.analysis.report.samples import Preview
-    from shoal.runtime.preparation.job_writing import Setting
+    from shoal.preparation.job_writing import Setting
     from shoal.runtime.worker import Report
 
 

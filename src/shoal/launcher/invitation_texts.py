@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from shoal.utils.text import plural
 
 if TYPE_CHECKING:
-    from shoal.runtime.members.reachability import Access
+    from shoal.club.reachability import Access
     from shoal.transport.peering.invitation import Invitation
 
 _REMEDY = (

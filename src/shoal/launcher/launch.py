@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 
+from shoal.club.lending.folder import loans_folder
 from shoal.launcher.events import Emit, phase
 from shoal.launcher.internal import managers
 from shoal.launcher.relay_consent import with_consent
@@ -22,9 +23,8 @@ from shoal.launcher.spec import (
     Simulation,
 )
 from shoal.launcher.startup import fork_server, restrict_devices
-from shoal.runtime.lending.folder import loans_folder
-from shoal.runtime.processes import preloading
-from shoal.runtime.processes.external.ranks import place
+from shoal.processes import preloading
+from shoal.processes.external.ranks import place
 from shoal.utils import system
 from shoal.utils.files import job_file_of
 from shoal.utils.waiting import LOADING
@@ -84,7 +84,7 @@ def _with_relay_consent(spec: LaunchSpec, emit: Emit, *, has_borrowed: bool) -> 
         return spec
     asks = True
     if has_borrowed:
-        from shoal.runtime.lending.loans import Loans
+        from shoal.club.lending.loans import Loans
 
         asks = Loans().relays_in_use() is None
     return replace(spec, placement=with_consent(spec.placement, emit, resumes=spec.resume, asks=asks))

@@ -12,21 +12,21 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from shoal.club.joining import this_machine
+from shoal.club.lending import storage
+from shoal.club.lending.listener import Listener
+from shoal.club.lending.protocol import POLL_S, PROBLEM_LETTERS, Order, is_standing, key_of
+from shoal.club.visit import UnreachableError
+from shoal.devices.hardware import parse_devices
 from shoal.errors import PeerError, UserError
+from shoal.hub.local_paths import problem_for_others
 from shoal.launcher.lent_run import LentRun
 from shoal.launcher.spec import Elastic, JoinSource, LaunchSpec
-from shoal.runtime.lending import storage
-from shoal.runtime.lending.listener import Listener
-from shoal.runtime.lending.protocol import POLL_S, PROBLEM_LETTERS, Order, is_standing, key_of
-from shoal.runtime.members.joining import this_machine
-from shoal.runtime.members.visit import UnreachableError
-from shoal.runtime.roster.active_runs import state_folder
-from shoal.runtime.roster.credentials import NetworkFolder
+from shoal.roster.active_runs import state_folder
+from shoal.roster.credentials import NetworkFolder
 from shoal.transport.peering.invitation import Invitation
 from shoal.transport.peering.keys import key_part, machine_secret, public_key, worker_secret
 from shoal.utils import system
-from shoal.utils.devices import parse_devices
-from shoal.utils.local_paths import problem_for_others
 from shoal.utils.signals import StopSignals
 from shoal.utils.text import printable, size
 

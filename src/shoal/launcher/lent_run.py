@@ -12,9 +12,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from shoal.club.cache_space import QUOTA
 from shoal.launcher import child
 from shoal.launcher.spec import LaunchSpec
-from shoal.runtime.members.cache_space import QUOTA
 from shoal.utils import system
 from shoal.utils.imports import module_command
 

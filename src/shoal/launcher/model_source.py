@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from shoal.errors import UserError
+from shoal.hub import repositories
 from shoal.launcher.startup import fork_server
-from shoal.utils import hub
 from shoal.utils.waiting import starting
 
 if TYPE_CHECKING:
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
 def is_model(name: str) -> bool:
     """Whether `name` is a model or an adapter, in a folder or on the Hub, and not a run."""
-    if any((Path(name).expanduser() / file).is_file() for file in ("config.json", hub.ADAPTER_CONFIG)):
+    if any((Path(name).expanduser() / file).is_file() for file in ("config.json", repositories.ADAPTER_CONFIG)):
         return True
-    return hub.is_name(name, Path.cwd()) and not Path(name).parent.is_dir() and not name.startswith("runs/")
+    return repositories.is_name(name, Path.cwd()) and not Path(name).parent.is_dir() and not name.startswith("runs/")
 
 
 @contextmanager
@@ -43,8 +43,8 @@ def model_source(
         with starting(silent=silent):
             from shoal.analysis.report.measured import run_folder
             from shoal.inference.answering import ModelSource
-            from shoal.runtime.preparation.prepare import read
-            from shoal.runtime.preparation.relocation import check_base_model
+            from shoal.preparation.prepare import read
+            from shoal.preparation.relocation import check_base_model
 
         prepared = read(run_folder(run))
         check_base_model(prepared.job, prepared.folder)

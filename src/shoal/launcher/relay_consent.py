@@ -9,10 +9,10 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from shoal.club.local_network import PUBLIC_RELAY, is_behind_router
 from shoal.launcher import questions
 from shoal.launcher.events import Advice, Emit, Prompt
 from shoal.launcher.spec import Elastic
-from shoal.runtime.members.local_network import PUBLIC_RELAY, is_behind_router
 from shoal.utils import system
 from shoal.utils.files import write_whole
 

@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+from shoal.club.local_network import PUBLIC_RELAY
 from shoal.errors import UserError
-from shoal.runtime.members.local_network import PUBLIC_RELAY
 from shoal.utils import limits
 from shoal.utils.system import command_line
 from shoal.utils.units import bandwidth, byte_count, parse_option, seconds
 
 if TYPE_CHECKING:
-    from shoal.runtime.preparation.stored_runs import Request
+    from shoal.preparation.stored_runs import Request
 
 RUNS = Path("runs")
 INVITE_FOR = "24h"

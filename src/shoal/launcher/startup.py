@@ -6,9 +6,9 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
+from shoal.devices.hardware import MEMORY_LIMIT, use_only
 from shoal.launcher.spec import ResourceOptions
-from shoal.runtime.processes.forkserver import ForkServer as ForkServer
-from shoal.utils.devices import MEMORY_LIMIT, use_only
+from shoal.processes.forkserver import ForkServer as ForkServer
 
 
 def restrict_devices(options: ResourceOptions) -> None:

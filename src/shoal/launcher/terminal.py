@@ -86,7 +86,7 @@ class Terminal(ExitStack):
             self._tell(0, 0, text)
 
     def _show_job(self, job: events.JobWritten) -> None:
-        from shoal.runtime.preparation.job_writing import describe
+        from shoal.preparation.job_writing import describe
 
         if job.is_stored:
             echo(f"resuming {job.file.parent}, with the settings in its {job.file.name}")

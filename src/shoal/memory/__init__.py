@@ -1,4 +1,5 @@
-"""Memory strategies: whether parameters and activations stay on the device or are offloaded between uses.
+"""Memory strategies: whether parameters and activations stay on the device or are offloaded between uses. Choosing the
+strategy that fits belongs to `shoal.planners.memory`.
 
 A GPU offloads to host memory and a CPU device to disk; names with ``below`` refer to this offload storage. Each public
 module is one strategy, listed by ``shoal list memory`` and chosen in a job's ``[memory]`` table or a plan's

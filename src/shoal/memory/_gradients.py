@@ -9,8 +9,8 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from shoal.devices.gpu import to_host
 from shoal.memory._types import Beside
-from shoal.utils.gpu import to_host
 
 AHEAD = 4
 """Gradient transfers that may be pending before the backward pass waits."""

@@ -15,11 +15,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from shoal.devices.gpu import synchronize_stream, use_on_current_stream
+from shoal.devices.torch_private import DispatchMode, schema_of, storage_id
 from shoal.errors import Race
 from shoal.memory._order import Order
 from shoal.memory._types import Beside
-from shoal.utils.gpu import synchronize_stream, use_on_current_stream
-from shoal.utils.torch_private import DispatchMode, schema_of, storage_id
 
 
 @dataclass(slots=True, eq=False)

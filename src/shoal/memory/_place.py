@@ -19,13 +19,14 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
+from shoal.devices import malloc
+from shoal.devices.gpu import Gpu, gpu_of
+from shoal.devices.hardware import pinnable_bytes
+from shoal.devices.torch_private import is_only_view
 from shoal.errors import UserError
 from shoal.memory._arena import Arena, aligned
-from shoal.utils import malloc, system
-from shoal.utils.devices import pinnable_bytes
-from shoal.utils.gpu import Gpu, gpu_of
-from shoal.utils.tensors import is_dense
-from shoal.utils.torch_private import is_only_view
+from shoal.tensors.storage import is_dense
+from shoal.utils import system
 
 LARGE = 1 << 16
 """Smallest parameter, in bytes, that is worth offloading."""

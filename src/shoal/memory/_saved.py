@@ -17,11 +17,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from shoal.devices.gpu import use_on_current_stream
+from shoal.devices.torch_private import storage_id, tensor_version
 from shoal.memory._place import Place
 from shoal.memory._types import Beside
-from shoal.utils.gpu import use_on_current_stream
-from shoal.utils.tensors import is_dense
-from shoal.utils.torch_private import storage_id, tensor_version
+from shoal.tensors.storage import is_dense
 
 SMALL = 1 << 12
 """Storages of fewer bytes stay on the device."""

@@ -11,9 +11,9 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from shoal.devices import kernels
+from shoal.devices.gpu import use_on_current_stream
 from shoal.memory._types import Beside
-from shoal.utils import kernels
-from shoal.utils.gpu import use_on_current_stream
 
 
 class Shuttle:

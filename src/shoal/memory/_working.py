@@ -12,7 +12,7 @@ from shoal.memory._keeper import Keeper
 from shoal.memory._place import Place
 from shoal.memory._shuttle import Shuttle
 from shoal.memory._types import Beside
-from shoal.utils.tensors import replaced_data
+from shoal.tensors.storage import replaced_data
 
 MOMENTUM_DTYPE = torch.bfloat16
 WORKING_DTYPE = torch.bfloat16

@@ -1,4 +1,5 @@
-"""Synchronisation algorithms ("mixings"): how a parameter bucket is updated and its replicas are kept in agreement.
+"""Synchronisation algorithms ("mixings"): how a parameter bucket is updated and its replicas are kept in agreement. It
+holds the defaults and what algorithms share, and those of single papers are in `shoal.systems`.
 
 An algorithm owns the update: it decides when the local optimizer steps and what is averaged with which peers. It uses
 only `World`, `Block` and `Gate`, so it runs unchanged in processes and in simulation. Each public module is one

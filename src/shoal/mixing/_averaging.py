@@ -19,8 +19,8 @@ from shoal.mixing._protocol import Context
 from shoal.mixing._residuals import rounds_met
 from shoal.mixing._two_hops import CompressedSum
 from shoal.mixing.fit import GLOBAL_CODEC
+from shoal.tensors.finite import finite
 from shoal.topology import Topology, tree
-from shoal.utils.finite import finite
 
 
 @dataclass(frozen=True, slots=True)

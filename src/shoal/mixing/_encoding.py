@@ -16,8 +16,8 @@ from shoal.core.encoded import encode
 from shoal.core.state import Block
 from shoal.core.world import Message, Payload, World, dense, only_bytes
 from shoal.errors import BadMessage, Diverged
+from shoal.tensors.finite import finite
 from shoal.utils import registry
-from shoal.utils.finite import finite
 from shoal.utils.units import WrongValueError
 
 LARGE = 1 << 20

@@ -28,8 +28,8 @@ from torch import Tensor
 
 from shoal.core.world import Peer, World
 from shoal.errors import BadMessage
+from shoal.tensors.finite import finite
 from shoal.utils import registry, schema
-from shoal.utils.finite import finite
 from shoal.utils.units import WrongValueError
 
 EXPLODED = 10.0

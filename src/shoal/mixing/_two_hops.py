@@ -26,7 +26,7 @@ from shoal.mixing._encoding import BucketCodec, split_tail, with_tail
 from shoal.mixing._guard import Guard
 from shoal.mixing._residuals import Residuals, step_number
 from shoal.mixing._spares import Spares
-from shoal.utils.finite import finite
+from shoal.tensors.finite import finite
 
 WORKER_RESIDUAL = "error.worker"
 SERVER_RESIDUAL = "error.server"

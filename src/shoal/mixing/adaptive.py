@@ -56,15 +56,15 @@ from shoal.compress import parse
 from shoal.core.state import Block
 from shoal.core.world import Key, Task
 from shoal.mixing._base import BaseMixing, options_of, update_work
-from shoal.mixing._deltas import LEAN_BYTES, StreamedDeltas
 from shoal.mixing._encoding import CodecName, FeedbackOptions
 from shoal.mixing._lookups import add_lookups, sends_head_early
 from shoal.mixing._machines import MachineSum
 from shoal.mixing._protocol import Context, Mixing, Traits
 from shoal.mixing._spares import Spares, window_of
 from shoal.mixing._two_hops import CompressedSum, OneHopSum
-from shoal.mixing.agreed import AGREED, OVERLAP
-from shoal.utils.finite import finite
+from shoal.mixing.deltas.agreed import AGREED, OVERLAP
+from shoal.mixing.deltas.streaming import LEAN_BYTES, StreamedDeltas
+from shoal.tensors.finite import finite
 from shoal.utils.units import WrongValueError
 
 

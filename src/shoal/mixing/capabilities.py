@@ -9,8 +9,8 @@ from torch import Tensor
 
 from shoal.core.state import Block
 from shoal.core.world import Key, Task
-from shoal.mixing._bounds import Bounds
 from shoal.mixing._protocol import Mixing
+from shoal.mixing.deltas.bounds import Bounds
 
 
 class Windowed(Mixing, Protocol):

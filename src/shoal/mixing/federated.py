@@ -42,7 +42,7 @@ from shoal.mixing._federated_round import SPENT, UPDATE, FederatedRound, RoundIn
 from shoal.mixing._merge import weighted_mean
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._shared import SharedParameters
-from shoal.utils.finite import finite
+from shoal.tensors.finite import finite
 from shoal.utils.text import plural
 
 GLOBAL = "federated.global"

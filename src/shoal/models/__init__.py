@@ -1,4 +1,5 @@
-"""Built-in models (a small GPT), losses, text generation, and building any ``nn.Module`` from a factory name.
+"""Built-in models (a small GPT), losses, text generation, and building any ``nn.Module`` from a factory name. It knows
+nothing of workers or plans.
 
 A loss is ``loss(model, batch) -> (total, weight)``: the *sum* over valid targets and their number, so that unequal
 micro-batches and masked tokens are weighted correctly. `total` is a scalar tensor with a gradient, `weight` a number or

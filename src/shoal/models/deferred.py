@@ -13,9 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal.models import weight_files
-from shoal.models.weight_files import Source
-from shoal.utils.torch_private import (
+from shoal.devices.torch_private import (
     NO_TORCH_FUNCTION,
     TO_COPY,
     UNSAFE_VIEW,
@@ -24,6 +22,8 @@ from shoal.utils.torch_private import (
     tree_map_only,
     wrapper_tensor,
 )
+from shoal.models import weight_files
+from shoal.models.weight_files import Source
 
 aten = torch.ops.aten
 _ALIASES = (aten.detach.default, aten.alias.default)

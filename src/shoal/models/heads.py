@@ -11,9 +11,9 @@ import torch
 from torch import nn
 
 from shoal.errors import UserError
+from shoal.hub.transformers_private import model_classes
 from shoal.models.swapping import swap
-from shoal.utils import placeholders
-from shoal.utils.transformers_private import model_classes
+from shoal.tensors import placeholders
 
 TEXT_CLASSIFIER = "classification"
 IMAGE_CLASSIFIER = "image-classification"

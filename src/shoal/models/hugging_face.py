@@ -1,5 +1,5 @@
-"""Hugging Face models: randomly initialised from a configuration, or pretrained from a folder that `shoal.utils.hub`
-may have downloaded. Code in the folder is never run, and no kernels are downloaded.
+"""Hugging Face models: randomly initialised from a configuration, or pretrained from a folder that
+`shoal.hub.repositories` may have downloaded. Code in the folder is never run, and no kernels are downloaded.
 
     [model]
     factory = "shoal.models.hugging_face:causal"
@@ -25,14 +25,16 @@ from typing import Any
 import torch
 from torch import nn
 
+from shoal.devices.torch_private import is_fake, own_buffers
 from shoal.errors import Notice, UserError
-from shoal.models import dequantized, heads, multimodal, short_convolution, trained, vocabulary, weight_files
+from shoal.hub import repositories
+from shoal.hub.transformers_private import model_classes, model_from_config, reset_implementations
+from shoal.models import heads, multimodal, short_convolution, trained, vocabulary, weight_files
 from shoal.models.deferred import Deferred
+from shoal.models.frozen import dequantized
 from shoal.models.partial import MANIFEST
-from shoal.utils import hub, placeholders
+from shoal.tensors import placeholders
 from shoal.utils.installation import install_command
-from shoal.utils.torch_private import is_fake, own_buffers
-from shoal.utils.transformers_private import model_classes, model_from_config, reset_implementations
 
 MASK_AHEAD = 1
 """Number of ids that `masked` adds to the vocabulary: the mask token."""
@@ -93,7 +95,7 @@ def pretrained(
     library = _library()
     where: dict[str, Any] = {"key": "model.pretrained", "value": str(folder)}
     if not (folder / "config.json").is_file():
-        if (folder / hub.ADAPTER_CONFIG).is_file():
+        if (folder / repositories.ADAPTER_CONFIG).is_file():
             raise UserError("it holds an adapter, not a model", **where, hint="name it in model.adapt.initial")
         hint = "name a folder written by save_pretrained, or owner/name on the Hub"
         raise UserError("no folder with a config.json", **where, hint=hint)
@@ -115,7 +117,7 @@ def pretrained(
         made = heads.class_for(library, known, task) or _class_of(library, known)
         if is_fake(empty := torch.empty(0)) or empty.is_meta:  # the caller needs only shapes
             return _with_vocabulary(from_config(made, known), vocab)
-        indexed = hub.has_weights(folder) or (folder / MANIFEST).is_file()
+        indexed = repositories.has_weights(folder) or (folder / MANIFEST).is_file()
         if (indexed or not skeleton) and (sources := sources_in(folder)):
             sources = dequantized.dequantized(sources, quantization, known.dtype, where)
             sources = sources if keeps_head else heads.without_head(sources, made)
@@ -197,7 +199,7 @@ def sources_in(folder: Path) -> dict[str, weight_files.Source]:
         UserError: a file is missing or damaged.
     """
     try:
-        return {name: s for file in hub.weight_files(folder) for name, s in weight_files.index(file).items()}
+        return {name: s for file in repositories.weight_files(folder) for name, s in weight_files.index(file).items()}
     except (OSError, ValueError, RuntimeError, EOFError, AttributeError, pickle.UnpicklingError) as error:
         problem = f"its weights cannot be used: {_first_line(error)}"
         raise UserError(problem, key="model.pretrained", value=str(folder)) from error
@@ -205,7 +207,7 @@ def sources_in(folder: Path) -> dict[str, weight_files.Source]:
 
 def no_weights(folder: Path) -> UserError:
     """The error for a folder with only a configuration, which is enough for planning but not for training."""
-    problem = f"its weights cannot be used: there is no {' or '.join(hub.WEIGHT_FILES)}, whole or in shards"
+    problem = f"its weights cannot be used: there is no {' or '.join(repositories.WEIGHT_FILES)}, whole or in shards"
     hint = "copy the weights into the folder, or train a new model with `shoal pretrain`"
     return UserError(problem, key="model.pretrained", value=str(folder), hint=hint)
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import nn
 
-from shoal.models.compact import is_transposed
+from shoal.models.frozen.compact import is_transposed
 
 _STATE_SPACE = ("falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h")
 """Their fused kernels read the weight of ``out_proj`` without calling it, so `peft` refuses to adapt it."""

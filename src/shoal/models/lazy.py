@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from shoal.utils.torch_private import tree_map_only
+from shoal.devices.torch_private import tree_map_only
 
 
 class LazyTensor:

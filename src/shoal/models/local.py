@@ -21,10 +21,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from shoal.devices.torch_private import own_children, own_parameters
 from shoal.errors import UserError
 from shoal.models.losses import logits_of
-from shoal.utils import placeholders
-from shoal.utils.torch_private import own_children, own_parameters
+from shoal.tensors import placeholders
 
 Loss = Callable[[nn.Module, tuple[Tensor, ...]], tuple[Tensor, Any]]
 End = tuple[Tensor, Any, Tensor]

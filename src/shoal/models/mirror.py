@@ -15,7 +15,7 @@ class Mirror(nn.Module):
 
     Args:
         is_adapter: they are the smaller part of the script's model.
-        terms: what the members' scripts must have in common; see `shoal.runtime.scripts.terms`.
+        terms: what the members' scripts must have in common; see `shoal.shared_scripts.terms`.
         seed: of the order of the rows, for scripts whose sampler has none.
         is_adaptive: the script's optimizer normalises the gradient, so its groups use outer momentum.
     """

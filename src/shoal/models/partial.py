@@ -1,4 +1,4 @@
-"""A member's copy of a run's pretrained model, possibly with only some pieces of the files (`shoal.utils.pieces`).
+"""A member's copy of a run's pretrained model, possibly with only some pieces of the files (`shoal.hub.pieces`).
 
 The folder has a manifest, written on a machine with all weights. It holds the hash of every piece and everything else
 that depends on the whole files, so a partial copy builds the same skeleton and has the same digests as the original.
@@ -16,9 +16,10 @@ from typing import Annotated
 from pydantic import BaseModel, ConfigDict, Field
 
 from shoal.errors import UserError
-from shoal.utils import hub, pieces, system
+from shoal.hub import pieces, repositories
+from shoal.hub.pieces import PIECE_BYTES, Artifact
+from shoal.utils import system
 from shoal.utils.files import duplicate, write_whole
-from shoal.utils.pieces import PIECE_BYTES, Artifact
 from shoal.utils.text import size
 
 MANIFEST = "shoal-manifest.json"
@@ -115,7 +116,7 @@ class Copy:
         """The model's file of this name in the Hugging Face cache, if it is there with the hashes of `artifact`."""
         if self._origin is None:
             return None
-        path = hub.cached_file(self._origin.name, self._origin.commit, name)
+        path = repositories.cached_file(self._origin.name, self._origin.commit, name)
         return path if path is not None and Artifact.of(path) == artifact else None
 
     def read_from_hub(self, name: str, numbers: range) -> Generator[bytes]:
@@ -125,15 +126,15 @@ class Copy:
             hub.Unavailable: the Hub does not provide them.
         """
         if self._origin is None:
-            raise hub.Unavailable("these files are not on the Hub")
+            raise repositories.Unavailable("these files are not on the Hub")
         artifact = self.files[name]
         hashes = artifact.hashes
         start = numbers.start * PIECE_BYTES
         stop = min(artifact.size, numbers.stop * PIECE_BYTES)
-        stream = hub.read_range(self._origin.name, self._origin.commit, name, start, stop, PIECE_BYTES)
+        stream = repositories.read_range(self._origin.name, self._origin.commit, name, start, stop, PIECE_BYTES)
         for number, piece in zip(numbers, stream, strict=False):
             if hashlib.sha256(piece).digest() != hashes[number]:
-                raise hub.Unavailable(f"{name} of {self._origin.name} on the Hub differs from the run's")
+                raise repositories.Unavailable(f"{name} of {self._origin.name} on the Hub differs from the run's")
             yield piece
 
     def from_hub(self, wanted: Mapping[str, Sequence[int]]) -> str:
@@ -150,7 +151,7 @@ class Copy:
                         writer.put(number, piece)
                         if number % COMMIT_PIECES == 0:
                             writer.commit()
-            except hub.Unavailable as error:
+            except repositories.Unavailable as error:
                 return str(error)
             finally:
                 writer.commit()

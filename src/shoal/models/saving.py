@@ -17,11 +17,13 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import Notice
-from shoal.models import adapter_files, vocabulary, weight_files
+from shoal.hub import repositories
+from shoal.hub.transformers_private import skipped_keys, unsaved_keys
+from shoal.models import vocabulary, weight_files
+from shoal.models.adapters import adapter_files
 from shoal.models.deferred import Deferred
 from shoal.models.weight_files import Source
-from shoal.utils import hub, placeholders
-from shoal.utils.transformers_private import skipped_keys, unsaved_keys
+from shoal.tensors import placeholders
 
 EMBEDDINGS = ("embed_tokens", "lm_head")
 """An adapter on one of these is saved with their weights, as `peft` does."""
@@ -111,7 +113,7 @@ def save_transformers(
         if usual is not None and tensor.is_floating_point():
             tensors[name] = tensor.to(stored[name].dtype if name in stored else usual)
     tensors = {name: Deferred.of(source) for name, source in unbuilt.items()} | tensors
-    weight_files.write(out / hub.WEIGHT_FILES[0], tensors, lambda tensor: tensor.node.read(), metadata)
+    weight_files.write(out / repositories.WEIGHT_FILES[0], tensors, lambda tensor: tensor.node.read(), metadata)
     for config in (module.config for module in model.modules() if hasattr(module, "can_generate")):
         config.dtype = usual or model.dtype
     model.config.architectures = [type(model).__name__]
@@ -158,8 +160,10 @@ def save_adapter(model: Any, out: Path, *, embeddings: bool, base: tuple[str, st
     if embeddings:
         placeholders.materialize(nn.ModuleList([model.get_input_embeddings(), model.get_output_embeddings()]))
     model.save_pretrained(out, save_embedding_layers=embeddings)
-    _undo_renamings(model, out / hub.ADAPTER_WEIGHTS[0])
-    shutil.copymode(out / hub.ADAPTER_CONFIG, out / hub.ADAPTER_WEIGHTS[0])  # safetensors lets only the owner read
+    _undo_renamings(model, out / repositories.ADAPTER_WEIGHTS[0])
+    shutil.copymode(
+        out / repositories.ADAPTER_CONFIG, out / repositories.ADAPTER_WEIGHTS[0]
+    )  # safetensors lets only the owner read
 
 
 def _undo_renamings(model: Any, file: Path) -> None:

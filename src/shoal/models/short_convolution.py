@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from shoal.hub.transformers_private import attention_implementation
 from shoal.models.swapping import swap
-from shoal.utils.transformers_private import attention_implementation
 
 LAYER_TYPE = "conv"
 

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from shoal.errors import UserError
 from shoal.models import partial, weight_files
 from shoal.models.weight_files import Source
-from shoal.utils.tensors import fill
+from shoal.tensors.storage import fill
 
 WRAPPED = ("module.", "_orig_mod.")
 """Name prefixes added by DDP and ``torch.compile``."""

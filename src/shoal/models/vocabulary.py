@@ -1,7 +1,7 @@
 """Tokens that a pretrained model has not learned: larger embedding tables, and rows of them that train beside LoRA.
 
 A new row starts as the mean of the old ones, which leaves the predictions of the old tokens almost as they were.
-Placeholders (`shoal.utils.placeholders`) stay placeholders.
+Placeholders (`shoal.tensors.placeholders`) stay placeholders.
 
 Source: Hewitt, "Initializing New Word Embeddings for Pretrained Language Models" (2021).
 """
@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from shoal.devices.torch_private import own_buffers
 from shoal.models.swapping import swap
-from shoal.utils import placeholders
-from shoal.utils.torch_private import own_buffers
+from shoal.tensors import placeholders
 
 _SIZE_KEYS = ("vocab_size", "vocab_size_per_layer_input", "decoder_vocab_size")
 _SIZE_ATTRIBUTES = ("vocab_size", "num_embeddings", "out_features")

@@ -1,7 +1,7 @@
 """Locates tensors in checkpoint files, and reads or writes them one at a time.
 
 Files are read into ordinary memory and never mapped: the libraries' private mappings count as a process's own memory,
-and the pages that were touched stay resident. Reading bytes that a partial file (`shoal.utils.pieces`) lacks fails.
+and the pages that were touched stay resident. Reading bytes that a partial file (`shoal.hub.pieces`) lacks fails.
 """
 
 from __future__ import annotations
@@ -21,12 +21,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from shoal.devices.torch_private import checkpoint_offset, load_without_values
 from shoal.errors import UserError
+from shoal.hub import pieces
 from shoal.models import partial
-from shoal.utils import pieces, placeholders
+from shoal.tensors import placeholders
+from shoal.tensors.storage import plain
 from shoal.utils.files import writing
-from shoal.utils.tensors import plain
-from shoal.utils.torch_private import checkpoint_offset, load_without_values
 
 DTYPES = {
     "F64": torch.float64,

@@ -1,4 +1,4 @@
-"""Local optimizers and learning-rate schedules.
+"""Local optimizers and learning-rate schedules. Outer optimizers belong to their algorithms in `shoal.mixing`.
 
 Each optimizer is one module, listed by ``shoal list optim``. ``strategy(params, *, lr, weight_decay, options)`` returns
 a `torch.optim.Optimizer` over flat vectors, so it must be elementwise or, like `muon`, be given the matrix layout.

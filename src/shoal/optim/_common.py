@@ -9,7 +9,7 @@ from typing import Annotated
 from pydantic import Field
 from torch import nn, optim
 
-from shoal.utils.kernels import has_fused_optimizers
+from shoal.devices.kernels import has_fused_optimizers
 from shoal.utils.registry import Options
 
 Decay = Annotated[float, Field(ge=0, lt=1)]

@@ -28,8 +28,8 @@ import torch
 from pydantic import Field
 from torch import Tensor, nn, optim
 
+from shoal.devices.kernels import fastest_dtype
 from shoal.optim._common import Decay, Epsilon, OptimOptions, strategy_of
-from shoal.utils.kernels import fastest_dtype
 
 ITERATION = 3.4445, -4.7750, 2.0315
 ITERATIONS = 5

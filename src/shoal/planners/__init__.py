@@ -1,4 +1,5 @@
-"""Planners: assign the model's layers and the batch to the devices of a cluster.
+"""Planners: assign the model's layers and the batch to the devices of a cluster. It holds the default planners and what
+all share, and those of single papers are in `shoal.systems`.
 
 A planner maps a `Problem` to a `Draft`, a candidate plan: it cuts the layers into stages, places the stages on devices
 and chooses the number of pipeline replicas. Each planner is one module, listed by ``shoal list planners``.
@@ -11,9 +12,9 @@ planners that ``"auto"`` runs.
 from shoal.planners._assemble import routes_of
 from shoal.planners._candidates import tried
 from shoal.planners._check import check
-from shoal.planners._estimate import Estimator, estimate
 from shoal.planners._protocol import Draft, Planner, Problem, Score, Stage
-from shoal.planners._teams import as_run
+from shoal.planners.costs.estimate import Estimator, estimate
+from shoal.planners.costs.teams import as_run
 
 __all__ = [
     "Draft",

@@ -7,9 +7,9 @@ from dataclasses import asdict, replace
 
 from shoal.core.graph import Layer, OpGraph
 from shoal.core.plan import Edge, Route, Segment
-from shoal.planners._estimate import Estimator
-from shoal.planners._fit import OffloadChoice
 from shoal.planners._protocol import Draft, Problem, Stage
+from shoal.planners.costs.estimate import Estimator
+from shoal.planners.memory.offloading import OffloadChoice
 
 
 def routes_of(problem: Problem, draft: Draft, stays: Mapping[str, OffloadChoice] | None = None) -> tuple[Route, ...]:

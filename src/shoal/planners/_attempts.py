@@ -21,6 +21,7 @@ from shoal.core.loading import LoadedJob
 from shoal.core.plan import Plan
 from shoal.core.streaming import LEAN, refusal
 from shoal.data.packing import fill_of
+from shoal.devices.torch_private import BatchNormBase
 from shoal.job import AUTO, Job
 from shoal.planners import sync
 from shoal.planners._check import DoesNotFit
@@ -29,13 +30,12 @@ from shoal.planners._problem import has_flag, micro_size, pose_cut, pose_whole, 
 from shoal.planners._protocol import Problem
 from shoal.planners._rows import with_long_rows, within_longest_row
 from shoal.planners._scoring import Judge, Judged, Scoring
-from shoal.planners._shortage import explained, may_fit, state_fits
 from shoal.planners._tied_head import with_tied_head
 from shoal.planners._write_out import for_mean_sample
-from shoal.planners.lean_state import lean_choices, obstacle, usual_step_s
+from shoal.planners.memory.lean_state import lean_choices, obstacle, usual_step_s
+from shoal.planners.search.shortage import explained, may_fit, state_fits
 from shoal.utils import registry
 from shoal.utils.registry import Chosen
-from shoal.utils.torch_private import BatchNormBase
 
 LEAST_NORMALISED = 8
 """No smaller micro-batch is chosen for a model with batch normalisation, whose statistics it would spoil."""

@@ -14,9 +14,9 @@ from shoal.core.state.layout import block_bytes, plan_blocks
 from shoal.core.state.matrices import divide
 from shoal.job import Job
 from shoal.planners import sync
-from shoal.planners._factors import by_input
-from shoal.planners._pages import pages_of
 from shoal.planners._protocol import Problem
+from shoal.planners.costs.factors import by_input
+from shoal.planners.memory.pages import pages_of
 from shoal.utils import registry
 
 

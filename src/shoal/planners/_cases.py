@@ -1,4 +1,4 @@
-"""The stored results of planners on one problem; see `shoal.planners._experience`."""
+"""The stored results of planners on one problem; see `shoal.planners.costs.experience`."""
 
 from __future__ import annotations
 

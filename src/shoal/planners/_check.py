@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from shoal.cluster import Cluster
 from shoal.core.graph import OpGraph
 from shoal.errors import UserError
-from shoal.planners._fit import OffloadChoice
 from shoal.planners._protocol import Draft, Stage
-from shoal.planners.memory_limits import Memory, Shortage
+from shoal.planners.memory.memory_limits import Memory, Shortage
+from shoal.planners.memory.offloading import OffloadChoice
 from shoal.utils import schema
 from shoal.utils.text import size
 

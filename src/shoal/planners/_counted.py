@@ -13,8 +13,8 @@ from shoal.core.plan import Plan, Route, Segment, Traffic
 from shoal.core.streaming import has_lean_state, offloads_weights, streams_weights
 from shoal.job import Job
 from shoal.planners._problem import profiled
-from shoal.planners.lean_state import lean_sizes
-from shoal.planners.overhead import is_miniature
+from shoal.planners.memory.lean_state import lean_sizes
+from shoal.planners.memory.overhead import is_miniature
 
 COMPILED_SHARE = 0.5
 """What is left of the activations' traffic when the blocks are compiled."""

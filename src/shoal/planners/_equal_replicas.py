@@ -1,7 +1,7 @@
 """Replicas with equal cuts, priced with the methods of `adaptive`. Streamed deltas need such replicas.
 
 For each depth, the devices of every island are divided into pipelines, the fastest together. Those that are left over
-form pipelines across islands. `shoal.mixing.subsets` then chooses among the pipelines, and divides the batch.
+form pipelines across islands. `shoal.mixing.pricing.subsets` then chooses among the pipelines, and divides the batch.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from itertools import groupby, pairwise
 from torch import nn
 
 from shoal.job import Job
-from shoal.mixing.cut_costs import codec_steps
-from shoal.mixing.group_links import Sizes
-from shoal.mixing.job_prices import trains_all_weights
-from shoal.mixing.subsets import Candidate
+from shoal.mixing.pricing.cut_costs import codec_steps
+from shoal.mixing.pricing.group_links import Sizes
+from shoal.mixing.pricing.job_prices import trains_all_weights
+from shoal.mixing.pricing.subsets import Candidate
 from shoal.planners._blocks import blocks_of
-from shoal.planners._estimate import Estimator, RouteScore
-from shoal.planners._grouping import counts
-from shoal.planners._pipeline_subsets import Methods, PipelineSubsets
 from shoal.planners._protocol import Problem, Score
-from shoal.planners._search import Search
-from shoal.planners._state import Pipe, State, alone
+from shoal.planners.costs.estimate import Estimator, RouteScore
+from shoal.planners.search.grouping import counts
+from shoal.planners.search.local_search import Search
+from shoal.planners.search.pipeline_subsets import Methods, PipelineSubsets
+from shoal.planners.search.state import Pipe, State, alone
 
 MOST_REPLICAS = 64
-"""Larger groups gain nothing, by `shoal.mixing.loss_costs`."""
+"""Larger groups gain nothing, by `shoal.mixing.pricing.loss_costs`."""
 CUTS = 3
 """For each depth, the cuts that suit so many kinds of pipelines are tried for all."""
 METHODS = 3

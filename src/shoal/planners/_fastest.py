@@ -12,13 +12,13 @@ from shoal.cluster import Cluster
 from shoal.core.plan import split
 from shoal.errors import UserError
 from shoal.job import AUTO
-from shoal.mixing.job_prices import steps_of, written_method
+from shoal.mixing.pricing.job_prices import steps_of, written_method
 from shoal.planners._attempts import Attempts, Solution
 from shoal.planners._equal_replicas import NEAR, Replicas, ReplicaSearch
-from shoal.planners._pipeline_subsets import Methods
-from shoal.planners._sites import least_step_s, single_devices, sites
 from shoal.planners._whole_replicas import Shares, StepBounds, main_method, predicted, whole_solution
 from shoal.planners._write_out import check_job, for_mean_sample, write_out
+from shoal.planners.search.pipeline_subsets import Methods
+from shoal.planners.search.sites import least_step_s, single_devices, sites
 
 EQUAL_REPLICAS = "equal replicas"
 """Their `Plan.found_by`."""

@@ -21,19 +21,21 @@ from shoal.core.inputs import largest_token
 from shoal.core.loading import LoadedJob
 from shoal.core.streaming import LEAN, refusal
 from shoal.data.packing import dynamically_packed, fill_of
+from shoal.devices import kernels
+from shoal.devices.gpu import autocast
 from shoal.job import AUTO, Job
-from shoal.models.decoding import cache_elements
-from shoal.planners import _profile, sync
+from shoal.models.generation.decoding import cache_elements
+from shoal.planners import sync
 from shoal.planners._blocks import blocks_of
 from shoal.planners._bytes import arriving_bytes_per_element, sharded, state_bytes_per_element, unkept_bytes_per_element
-from shoal.planners._durations import Durations, durations, of_modules, whole
 from shoal.planners._expert_placement import elsewhere
-from shoal.planners._pages import pages_of
 from shoal.planners._protocol import Problem, Took
-from shoal.planners.lean_state import cast_names, lean_sizes
-from shoal.planners.overhead import is_miniature, overhead_of
-from shoal.utils import kernels, registry
-from shoal.utils.gpu import autocast
+from shoal.planners.costs import profile
+from shoal.planners.costs.durations import Durations, durations, of_modules, whole
+from shoal.planners.memory.lean_state import cast_names, lean_sizes
+from shoal.planners.memory.overhead import is_miniature, overhead_of
+from shoal.planners.memory.pages import pages_of
+from shoal.utils import registry
 from shoal.utils.registry import Chosen
 
 if TYPE_CHECKING:
@@ -57,13 +59,13 @@ def pose(job: Job, cluster: Cluster, captured: Graph, loaded: LoadedJob | None =
         UserError: the job's profile cannot be used.
     """
     took = _timed(job, cluster, captured, loaded)
-    named = _profile.named(job)
+    named = profile.named(job)
     return _problem(
         job,
         cluster,
         captured.graph,
         schedule=job.plan.schedule,
-        efficiency={} if took else _profile.efficiency(job, cluster, captured),
+        efficiency={} if took else profile.efficiency(job, cluster, captured),
         durations=took,
         blocks=_blocks(captured, loaded),
         linear=captured.linear_maps() if sync.takes_factors(job) else (),
@@ -138,9 +140,9 @@ def pose_whole(job: Job, cluster: Cluster, loaded: LoadedJob) -> tuple[LoadedJob
     if job.plan.profile is not None:
         captured = loading.capture(job, loaded)
         took = whole(_timed(job, cluster, captured, loaded), costs.WHOLE, _blocks(captured, loaded))
-        measured = {} if took else _profile.by_kind(job, cluster, captured)
+        measured = {} if took else profile.by_kind(job, cluster, captured)
         if measured and len(kinds) == 1:  # a plan stores a single cost for the model
-            share = _profile.of_whole(measured[kinds.pop()], seen.forward_flops + seen.backward_flops)
+            share = profile.of_whole(measured[kinds.pop()], seen.forward_flops + seen.backward_flops)
     spared = elsewhere(loaded.model, len(cluster.peers)) if has_flag(job, "spreads") else 0
     graph = costs.as_graph(loaded.model, seen, share=share, elsewhere=spared)
     problem = _problem(job, cluster, graph, servers=servers, durations=took, linear=_fewer_bytes(job, loaded))

@@ -14,8 +14,8 @@ from shoal.core.graph.opgraph import LinearMap
 from shoal.core.plan import Experts, Page
 from shoal.memory import LeanSizes
 from shoal.planners._cases import Case
-from shoal.planners._fit import OffloadChoice
-from shoal.planners.overhead import Overhead
+from shoal.planners.memory.offloading import OffloadChoice
+from shoal.planners.memory.overhead import Overhead
 from shoal.utils.registry import Chosen
 
 Link = tuple[str, str]

@@ -15,10 +15,10 @@ from shoal.core import rows
 from shoal.core.loading import LoadedJob
 from shoal.core.plan import Plan, Route
 from shoal.data.packing import dynamically_packed, fill_of
+from shoal.devices.kernels import SHAPE_STEP
 from shoal.job import Job
 from shoal.planners._problem import micro_size, row_profile
 from shoal.planners._protocol import Problem
-from shoal.utils.kernels import SHAPE_STEP
 
 ROW_STEP = 16
 """A row that memory limits is a multiple of this."""

@@ -13,10 +13,10 @@ from shoal.cluster import Cluster
 from shoal.core import loading
 from shoal.core.plan import Plan
 from shoal.job import Job
-from shoal.planners._estimate import Estimator
 from shoal.planners._protocol import Draft, Problem, Score
-from shoal.planners._teams import as_run
 from shoal.planners._write_out import check_job, write_out
+from shoal.planners.costs.estimate import Estimator
+from shoal.planners.costs.teams import as_run
 
 Judge = Callable[[Job, Cluster, Plan], Plan]
 """An evaluator: returns the plan with a prediction."""

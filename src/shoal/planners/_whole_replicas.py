@@ -18,16 +18,16 @@ from shoal.core.plan import BlockSpec, Plan, Route
 from shoal.data.packing import fill_of
 from shoal.job import AUTO, Job
 from shoal.job.tables import USUAL_BUCKET, Compression
-from shoal.mixing.group_links import Group, Sizes
-from shoal.mixing.job_prices import written_method
-from shoal.mixing.prices import RING, Deltas, Method
+from shoal.mixing.pricing.group_links import Group, Sizes
+from shoal.mixing.pricing.job_prices import written_method
+from shoal.mixing.pricing.prices import RING, Deltas, Method
 from shoal.planners._attempts import Attempts, Solution
-from shoal.planners._collectives import per_byte_s
-from shoal.planners._estimate import estimate
-from shoal.planners._links import LinkCosts
 from shoal.planners._protocol import Draft, Stage
-from shoal.planners._replica_links import network_of
 from shoal.planners._write_out import prediction
+from shoal.planners.costs.collectives import per_byte_s
+from shoal.planners.costs.estimate import estimate
+from shoal.planners.costs.links import LinkCosts
+from shoal.planners.costs.replica_links import network_of
 
 WHOLE = "data-parallel"
 BUCKET_COUNTS = (8, 1, 2, 4, 16, 32)
@@ -108,7 +108,7 @@ class StepBounds:
 
     @cached_property
     def group(self) -> Group:
-        """The workers, for the formulas of `shoal.mixing.prices`."""
+        """The workers, for the formulas of `shoal.mixing.pricing.prices`."""
         return Group(
             sizes=Sizes(self._plan.blocks),
             network=network_of(self._cluster, self._plan.peers),

@@ -18,15 +18,16 @@ from shoal.data import Corpus
 from shoal.data.packing import fill_of
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.planners import _late, sync
+from shoal.planners import sync
 from shoal.planners._assemble import routes_of
 from shoal.planners._blocks import in_blocks, with_pages
 from shoal.planners._check import check, check_memory
 from shoal.planners._expert_placement import spread, with_experts
-from shoal.planners._fusion import fused
 from shoal.planners._protocol import Draft, Problem, Score
-from shoal.planners._split import over
-from shoal.planners.memory_limits import Memory
+from shoal.planners.costs import late
+from shoal.planners.costs.fusion import fused
+from shoal.planners.costs.split import over
+from shoal.planners.memory.memory_limits import Memory
 
 
 def write_out(
@@ -76,7 +77,7 @@ def write_out(
     )
     if patterns := fused_patterns(job, plan):
         plan = fused(plan, graph.ops[0].parameters, regions_of(model, patterns), job.plan.fuse_gain)
-    plan = _late.settled(job, cluster, plan)
+    plan = late.settled(job, cluster, plan)
     if graph.whole:
         return plan
     return replace(

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from shoal.planners._baseline import checked, devices_by_name, one_route
-from shoal.planners._chain import Chain
-from shoal.planners._partition import StageCosts, partition
 from shoal.planners._protocol import Draft, Problem, Score
+from shoal.planners.costs.chain import Chain
+from shoal.planners.costs.partition import StageCosts, partition
+from shoal.planners.search.baseline import checked, devices_by_name, one_route
 from shoal.utils.registry import NoOptions
 
 

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from itertools import accumulate
 
 from shoal.core.plan import split
-from shoal.planners._baseline import checked, devices_by_name, one_route
 from shoal.planners._protocol import Draft, Problem, Score
+from shoal.planners.search.baseline import checked, devices_by_name, one_route
 from shoal.utils.registry import NoOptions
 
 

@@ -24,13 +24,14 @@ from typing import Any, Protocol
 
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
+from shoal.devices.heap import rare_collections
 from shoal.errors import UserError
 from shoal.job import AUTO, Job
 from shoal.job.tables import Compression, Mix
-from shoal.mixing.cut_costs import CUT_CODECS, codec_steps, coded_cuts
-from shoal.mixing.explanation import description, explanation
-from shoal.mixing.job_prices import margin_of, methods_for, steps_of, written_method
-from shoal.mixing.prices import ADAPTIVE, FACTORS, POLICY_OPTIONS, Deltas
+from shoal.mixing.pricing.cut_costs import CUT_CODECS, codec_steps, coded_cuts
+from shoal.mixing.pricing.explanation import description, explanation
+from shoal.mixing.pricing.job_prices import margin_of, methods_for, steps_of, written_method
+from shoal.mixing.pricing.prices import ADAPTIVE, FACTORS, POLICY_OPTIONS, Deltas
 from shoal.planners._attempts import Attempts, Solution
 from shoal.planners._candidates import tried
 from shoal.planners._equal_replicas import Replicas
@@ -46,7 +47,6 @@ from shoal.planners._fastest import (
 )
 from shoal.planners._scoring import Judge
 from shoal.planners._whole_replicas import Shares, bucket_sizes, whole_solution
-from shoal.utils.heap import rare_collections
 
 CUTTER = "op-fence"
 """The planner that tries the codecs, if the cluster is small enough for it."""

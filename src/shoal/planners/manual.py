@@ -10,8 +10,8 @@ from collections.abc import Callable
 from pydantic import Field
 
 from shoal.errors import UserError
-from shoal.planners._baseline import checked, one_route
 from shoal.planners._protocol import Draft, Problem, Score
+from shoal.planners.search.baseline import checked, one_route
 from shoal.utils import registry, schema
 
 

@@ -22,15 +22,15 @@ from itertools import permutations
 
 from pydantic import Field
 
-from shoal.planners._baseline import devices_by_name
-from shoal.planners._driver import best_plan
-from shoal.planners._estimate import Estimator
-from shoal.planners._grouping import check_replicas, choices, counts, groupings
-from shoal.planners._order import island_path
 from shoal.planners._protocol import Draft, Problem, Score
-from shoal.planners._search import Search
-from shoal.planners._squeeze import squeezed
-from shoal.planners._state import Group, Pipe, State, alone
+from shoal.planners.costs.estimate import Estimator
+from shoal.planners.search.baseline import devices_by_name
+from shoal.planners.search.driver import best_plan
+from shoal.planners.search.grouping import check_replicas, choices, counts, groupings
+from shoal.planners.search.local_search import Search
+from shoal.planners.search.order import island_path
+from shoal.planners.search.squeeze import squeezed
+from shoal.planners.search.state import Group, Pipe, State, alone
 from shoal.utils import registry
 
 most_devices = 64

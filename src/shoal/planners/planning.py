@@ -13,20 +13,21 @@ from shoal.core.own_models import recomputation
 from shoal.core.plan import BlockSpec, Plan, Segment
 from shoal.errors import UserError
 from shoal.job import AUTO, Job
-from shoal.planners import _late, data_parallel, sync
+from shoal.planners import data_parallel, sync
 from shoal.planners._attempts import Attempts, Solution
 from shoal.planners._check import DoesNotFit
-from shoal.planners._driver import descend, fastest
-from shoal.planners._estimate import Estimator
 from shoal.planners._fastest import fastest_solution
-from shoal.planners._fusion import fusion_notes
-from shoal.planners._moves import shifts
 from shoal.planners._problem import has_flag, pose_cut
 from shoal.planners._protocol import Draft, Problem, Stage
 from shoal.planners._scoring import Judge, Scoring
-from shoal.planners._search import Search
-from shoal.planners._state import Pipe, State, alone
 from shoal.planners._write_out import for_mean_sample
+from shoal.planners.costs import late
+from shoal.planners.costs.estimate import Estimator
+from shoal.planners.costs.fusion import fusion_notes
+from shoal.planners.search.driver import descend, fastest
+from shoal.planners.search.local_search import Search
+from shoal.planners.search.moves import shifts
+from shoal.planners.search.state import Pipe, State, alone
 from shoal.utils import registry
 from shoal.utils.text import clock
 
@@ -173,7 +174,7 @@ def under(job: Job, cluster: Cluster, plan: Plan) -> Plan:
         shares = data_parallel.shares(job.batch.size, cluster.peers, servers)
         routes = tuple(replace(route, share=shares[route.name]) for route in routes)
     sync.check_batch(job, routes)
-    return _late.settled(job, cluster, replace(plan, routes=routes, sync=sync.syncs(job, cluster, plan.blocks)))
+    return late.settled(job, cluster, replace(plan, routes=routes, sync=sync.syncs(job, cluster, plan.blocks)))
 
 
 def with_blocks(job: Job, cluster: Cluster, plan: Plan, blocks: Sequence[BlockSpec]) -> Plan:
@@ -188,7 +189,7 @@ def with_blocks(job: Job, cluster: Cluster, plan: Plan, blocks: Sequence[BlockSp
     routes = tuple(replace(route, segments=tuple(map(holding, route.segments))) for route in plan.routes)
     mixed = [block for block in blocks if plan.expert_of(block) is None]
     regrouped = replace(plan, routes=routes, blocks=tuple(blocks), sync=sync.syncs(job, cluster, mixed))
-    return _late.settled(job, cluster, regrouped)
+    return late.settled(job, cluster, regrouped)
 
 
 def loses_time(step_s: float, alone_s: float, steps: int) -> bool:

@@ -19,9 +19,10 @@ from shoal.job.job import with_recorded_options
 from shoal.job.model import CLIP, CLIP_LOSS
 from shoal.mixing import Setting, Traits, unfit
 from shoal.optim.gradient_window import AccumOptions
-from shoal.planners._collectives import HANDLING_S
-from shoal.planners._replica_links import network_of
-from shoal.utils import registry, schema, slices
+from shoal.planners.costs.collectives import HANDLING_S
+from shoal.planners.costs.replica_links import network_of
+from shoal.tensors import slices
+from shoal.utils import registry, schema
 from shoal.utils.registry import Chosen
 from shoal.utils.text import plural
 

@@ -1,1 +1,2 @@
-"""Runs a plan: the run folder, worker processes, their training loop, and the real `World` of processes and sockets."""
+"""The worker, with its run loop and its step. It reaches time and other peers only through a `World`, so processes and
+sockets are in `shoal.processes` and `shoal.worlds`."""

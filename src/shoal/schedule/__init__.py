@@ -1,4 +1,5 @@
-"""Pipeline schedules: the order in which each device processes the micro-batches of a step.
+"""Pipeline schedules: the order in which each device processes the micro-batches of a step. Schedules of the learning
+rate are in `shoal.optim`.
 
 A schedule is a pure function from the stages' devices and the number of micro-batches to a list of `Action`s per
 device. It affects idle time and activation memory, never the result: every stage accumulates gradients in micro-batch

@@ -16,7 +16,7 @@ from shoal.job import Job
 from shoal.job.model import NEXT_TOKEN, PRETRAINED, TASK_KEYS
 from shoal.models import heads, losses
 from shoal.models.build import Loss, load_loss
-from shoal.models.decoding import Prompt
+from shoal.models.generation.decoding import Prompt
 from shoal.tasks import _corpora
 
 Batch = tuple[Tensor, ...]

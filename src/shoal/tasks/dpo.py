@@ -19,14 +19,14 @@ from torch import Tensor, nn
 from shoal.data import Corpus
 from shoal.data.tasks.store import Sequences
 from shoal.errors import UserError
+from shoal.hub.transformers_private import adapter_off
 from shoal.models import accuracy
 from shoal.models.build import Loss
+from shoal.models.generation.prefix_tree import log_probabilities, trees_if_faster
 from shoal.models.losses import ReferenceLoss
-from shoal.models.prefix_tree import log_probabilities, trees_if_faster
 from shoal.tasks import _corpora
 from shoal.tasks._base import Batch, Question
 from shoal.tasks._families import Policy, Questions
-from shoal.utils.transformers_private import adapter_off
 
 
 class Dpo(Policy):

@@ -28,9 +28,9 @@ from shoal.data.tokenizer import load_tokenizer
 from shoal.errors import UserError
 from shoal.job import published
 from shoal.job.model import NEXT_TOKEN
-from shoal.models import prefix_tree
 from shoal.models.build import Loss
-from shoal.models.decoding import TRAINING_BATCH
+from shoal.models.generation import prefix_tree
+from shoal.models.generation.decoding import TRAINING_BATCH
 from shoal.models.losses import IGNORE
 from shoal.tasks import _corpora
 from shoal.tasks._base import Question

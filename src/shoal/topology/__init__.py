@@ -1,4 +1,5 @@
-"""Communication topologies: time-varying mixing matrices W(t), under which x_i becomes Σ_j W[i, j] x_j.
+"""Communication topologies: time-varying mixing matrices W(t), under which x_i becomes Σ_j W[i, j] x_j. The averaging
+itself belongs to `shoal.mixing`.
 
 A topology is a pure function of (peers, islands, step, peer) to one row of W(t): `takes` gives the weights of the
 in-neighbours and `gives` the out-neighbours. If W(t) is a partition into groups with equal weights, `group` says so

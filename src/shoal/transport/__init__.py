@@ -1,4 +1,5 @@
-"""Point-to-point transports: they carry frames (a small header and raw tensor bytes) between named peers.
+"""Point-to-point transports: they carry frames (a small header and raw tensor bytes) between named peers. Matching
+messages to the receives that wait for them belongs to `shoal.worlds`.
 
 A transport reports arriving frames and lost peers, and knows nothing about training. Each implementation is one file,
 listed by ``shoal list transport``. Tensors are in host memory; `shoal.transport.staging` copies from and to a GPU.

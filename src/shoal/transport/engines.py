@@ -2,7 +2,7 @@
 
 No GPU has run the NCCL path. It rests on these facts, from the documentation of `torch.distributed` (``isend``,
 ``new_group``, ``init_process_group``), ``ProcessGroupNCCL.hpp`` and ``.cpp``, and NCCL's user guide. Shoal drives Gloo
-in the same way, and ``tests/runtime/worlds/strict.py`` fails a test over Gloo that breaks one of the first four.
+in the same way, and ``tests/worlds/strict.py`` fails a test over Gloo that breaks one of the first four.
 
 * **No tags.** Sends and receives between two ranks match in the order of the calls, and need equal sizes and dtypes.
   Headers therefore travel on Shoal's own connection, and tensors as contiguous bytes with tag 0.
@@ -36,8 +36,8 @@ import torch
 from torch import Tensor
 from torch.distributed import ProcessGroupGloo  # pyright: ignore[reportPrivateImportUsage]
 
+from shoal.devices.torch_private import gloo_options, with_timeout
 from shoal.errors import ShoalError
-from shoal.utils.torch_private import gloo_options, with_timeout
 
 # torch documents the stores but does not export them to type checkers.
 Store = torch.distributed.Store  # pyright: ignore[reportPrivateImportUsage]

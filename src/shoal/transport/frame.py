@@ -23,7 +23,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from torch import Tensor
 
 from shoal.core.world import Payload, Tag
-from shoal.utils.tensors import byte_view
+from shoal.tensors.storage import byte_view
 
 if sys.byteorder != "little":
     raise ImportError("Shoal's frames carry tensors in little-endian byte order; this machine is big-endian")

@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 
 from shoal.core.world import Peer
+from shoal.devices.gpu import Event, Gpu, device_for
 from shoal.transport.lane import Lane
-from shoal.utils.gpu import Event, Gpu, device_for
 
 AHEAD = 2
 """Messages per peer that are staged in host memory at a time: the one being sent, and the next. The others stay on the

@@ -9,7 +9,7 @@ from shoal.analysis.doctor.devices import Machine
 from shoal.analysis.doctor.finding import Finding
 from shoal.analysis.doctor.network import Network
 from shoal.analysis.doctor.system import Lab, System
-from shoal.utils.devices import GpuInfo
+from shoal.devices.hardware import GpuInfo
 
 MACHINE = Machine(
     torch="2.13.0+cpu",

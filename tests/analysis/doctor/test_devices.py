@@ -6,7 +6,7 @@ import pytest
 
 from analysis.doctor.machines import GPU, MACHINE, by_check
 from shoal.analysis.doctor.devices import Machine, check_devices, has_nvidia
-from shoal.utils.devices import GpuInfo
+from shoal.devices.hardware import GpuInfo
 
 
 @pytest.mark.parametrize("machine", [MACHINE, GPU])

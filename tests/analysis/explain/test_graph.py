@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from runtime.worlds.clusters import flat
 from shoal.analysis.explain.graph import REAL_S, Graph, Piece
 from shoal.core.world import Tag, Work, World, only_bytes
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.trace import Span
+from worlds.clusters import flat
 
 Program = Callable[[World], Coroutine[Any, Any, None]]
 

@@ -21,7 +21,7 @@ from shoal.core.plan import Sync
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.job.tables import Mix
-from shoal.mixing.prices import GRADIENTS, Deltas
+from shoal.mixing.pricing.prices import GRADIENTS, Deltas
 from shoal.simulation.jobs.steady_state import measured_steps
 
 pytestmark = pytest.mark.system

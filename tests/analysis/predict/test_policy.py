@@ -18,16 +18,16 @@ from runtime.worker.pipelines import BASE
 from shoal import cluster as clusters
 from shoal.analysis.predict.policy import Policy, Search, search_of, with_policy
 from shoal.cluster import Cluster
+from shoal.elastic.replicas.tuning import is_adaptive
 from shoal.errors import Notice, UserError
 from shoal.job import dump, load
 from shoal.job.stored import load_stored
-from shoal.mixing.job_prices import written_method
-from shoal.mixing.loss_costs import steps_per_exact_step
-from shoal.mixing.prices import FACTORS, GRADIENTS, RING, Deltas, Gradients, Method, allowed_methods
+from shoal.mixing.pricing.job_prices import written_method
+from shoal.mixing.pricing.loss_costs import steps_per_exact_step
+from shoal.mixing.pricing.prices import FACTORS, GRADIENTS, RING, Deltas, Gradients, Method, allowed_methods
 from shoal.planners import planning
 from shoal.planners._whole_replicas import StepBounds
-from shoal.runtime.elastic.replicas.tuning import is_adaptive
-from shoal.runtime.preparation.defaults import open_defaults
+from shoal.preparation.defaults import open_defaults
 
 pytestmark = pytest.mark.system
 

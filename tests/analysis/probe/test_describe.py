@@ -6,12 +6,12 @@ from itertools import permutations
 import pytest
 
 from analysis.probe.virtual import made_survey, survey_in_virtual_time
-from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal.analysis.probe.describe import as_text, to_cluster
 from shoal.analysis.probe.figures import Survey
 from shoal.cluster import Links
 from shoal.cluster.islands import find_islands
+from worlds.clusters import flat
 
 HOSTS = {"a0": 1, "a1": 2, "b0": 1, "b1": 1, "c0": 1}
 

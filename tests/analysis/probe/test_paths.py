@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from analysis.probe.test_measure import SMALL
-from dropin.loops import Loops
 from shoal.analysis.probe import one_peer
 from shoal.analysis.probe.measure import Spec
 from shoal.cluster import Rule
-from shoal.runtime.worlds import fast_links
 from shoal.utils.trace import Event, Trace
+from shoal.worlds import fast_links
+from wrapper.loops import Loops
 
 pytestmark = pytest.mark.system
 

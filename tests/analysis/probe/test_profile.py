@@ -24,7 +24,7 @@ from shoal.core.graph.operators.program import Program
 from shoal.core.world import Work
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.planners._profile import Profile, Timing, read
+from shoal.planners.costs.profile import Profile, Timing, read
 from shoal.runtime.step.compute import fetch
 
 pytestmark = pytest.mark.system

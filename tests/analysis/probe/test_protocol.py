@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 
 import soak
 from analysis.probe.virtual import survey_in_virtual_time
-from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal.analysis.probe.figures import About, Settings, Survey
 from shoal.analysis.probe.places import arrange
@@ -18,6 +17,7 @@ from shoal.analysis.probe.protocol import Progress
 from shoal.cluster import Cluster
 from shoal.errors import UserError
 from shoal.simulation.virtual.faults import Jitter
+from worlds.clusters import flat
 
 
 def random_cluster(seed: int, n: int) -> Cluster:

@@ -17,7 +17,7 @@ from analysis.report.test_summary import _outcome, _progress
 from shoal.analysis.report import Metrics, Summary, metrics, summarize
 from shoal.analysis.report.next_commands import Commands
 from shoal.analysis.report.progress import Live
-from shoal.runtime.processes.processes import Ending
+from shoal.processes.processes import Ending
 from shoal.runtime.worker import Report, RunFolder
 
 

@@ -53,7 +53,7 @@ async def assemble(club: Club) -> None:
 def watch(folder: RunFolder) -> forks.Program:
     """``shoal watch`` in this thread's network. The simulated members write their views only when they are told to."""
     network = f"/proc/{os.getpid()}/task/{threading.get_native_id()}/ns/net"
-    code = "from shoal.runtime.roster import credentials; credentials.STALE_S = 3600" + INSIDE.format(flag=CLONE_NEWNET)
+    code = "from shoal.roster import credentials; credentials.STALE_S = 3600" + INSIDE.format(flag=CLONE_NEWNET)
     environment = {key: value for key, value in os.environ.items() if "DISPLAY" not in key}
     argv = [sys.executable, "-c", code, network, "watch", str(folder.root), "--port", "0"]
     return forks.Program(argv, environment=environment)
@@ -79,8 +79,8 @@ def check_page(browser: Browser) -> None:
 def test_the_page_shows_the_club_on_a_desktop_and_a_phone_and_follows_it(
     folder: RunFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shoal.runtime.members.totals_exchange.PUBLISH_S", 0.0)
-    monkeypatch.setattr("shoal.runtime.members.status.EVERY_S", 3600.0)
+    monkeypatch.setattr("shoal.club.totals_exchange.PUBLISH_S", 0.0)
+    monkeypatch.setattr("shoal.club.status.EVERY_S", 3600.0)
     club = Club(tmp_path, folders={HOST: folder.root})
     grow(folder, range(30))
     with asyncio.Runner() as runner, folder.claimed(), chromium(tmp_path / "profile") as browser:

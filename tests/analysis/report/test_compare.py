@@ -18,7 +18,7 @@ from shoal.analysis.report.compare import Comparison, compare
 from shoal.analysis.report.measured import Measured, run_folder, summarise
 from shoal.analysis.report.side_by_side import lines, show
 from shoal.errors import UserError
-from shoal.runtime.preparation.prepare import prepare
+from shoal.preparation.prepare import prepare
 from shoal.runtime.worker import RunFolder
 from shoal.utils.intervals import common, length, union, within
 from shoal.utils.text import to_json

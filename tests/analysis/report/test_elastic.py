@@ -23,8 +23,8 @@ from shoal.analysis.report.page.document import charts, parts
 from shoal.analysis.steps import StepTable
 from shoal.cli.main import main
 from shoal.errors import UserError
-from shoal.runtime.processes.log_reader import Logs
-from shoal.runtime.roster.credentials import NetworkFolder
+from shoal.processes.log_reader import Logs
+from shoal.roster.credentials import NetworkFolder
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.invitation import RunCredentials
 

@@ -25,8 +25,8 @@ from shoal.analysis.report.live.following import Follower
 from shoal.analysis.report.page.content import Told, gather
 from shoal.analysis.report.page.document import charts, parts, write_page
 from shoal.core.state.checkpoint import MANIFEST, step_folder
-from shoal.runtime.preparation.prepare import prepare
-from shoal.runtime.processes.logs import EventLog
+from shoal.preparation.prepare import prepare
+from shoal.processes.logs import EventLog
 from shoal.runtime.worker import Report, RunFolder
 from shoal.utils.trace import Event
 

@@ -23,7 +23,7 @@ from shoal.analysis.report.live.watching import await_run
 from shoal.analysis.report.page.content import gather
 from shoal.analysis.report.page.document import charts, parts
 from shoal.errors import UserError
-from shoal.runtime.preparation.prepare import prepare
+from shoal.preparation.prepare import prepare
 from shoal.runtime.worker import Report, RunFolder
 
 JOB = """

@@ -19,13 +19,13 @@ from shoal.analysis.report.page.content import gather
 from shoal.analysis.report.page.document import document, write_page
 from shoal.analysis.report.page.element import html, tag
 from shoal.analysis.report.summary import Summary
+from shoal.club.hosting import begin
 from shoal.data.accounting import Accounting, Place
 from shoal.errors import UserError
 from shoal.launcher.internal.recording import Recorder, Session
-from shoal.runtime.members.hosting import begin
-from shoal.runtime.preparation.prepare import prepare
-from shoal.runtime.roster.credentials import NetworkFolder
-from shoal.runtime.roster.time_breakdown import Spent
+from shoal.preparation.prepare import prepare
+from shoal.roster.credentials import NetworkFolder
+from shoal.roster.time_breakdown import Spent
 from shoal.runtime.worker import RunFolder
 
 JOB = """

@@ -11,7 +11,7 @@ import pytest
 
 from shoal.analysis.report import Progress, Summary, summarize
 from shoal.analysis.report.summary import verdict
-from shoal.runtime.processes.messages import Failure
+from shoal.processes.messages import Failure
 from shoal.runtime.worker import Outcome, Report, RunFolder
 
 BASELINES = {"bigram": 2.42, "unigram": 3.24}

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from shoal.analysis.report import write_timeline
-from shoal.runtime.processes.logs import EventLog, write_spans
+from shoal.processes.logs import EventLog, write_spans
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event, Span
 

@@ -23,8 +23,8 @@ from shoal.core.durations.sizes import spread
 from shoal.errors import Notice, UserError
 from shoal.job import recipes
 from shoal.planners import planning
-from shoal.planners._durations import durations
-from shoal.planners._profile import Profile, read
+from shoal.planners.costs.durations import durations
+from shoal.planners.costs.profile import Profile, read
 from shoal.simulation.jobs import judge
 
 FLOPS, BYTES = 1e12, 1e11

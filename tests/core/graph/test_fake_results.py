@@ -11,10 +11,10 @@ from miniatures import BATCH, adapted
 from shoal.core import costs
 from shoal.core.graph import fake_results, fake_tensors
 from shoal.core.graph.counting import FlopCount
+from shoal.devices.torch_private import storage_id
 from shoal.models import lean
-from shoal.models.compact import compact
+from shoal.models.frozen.compact import compact
 from shoal.models.losses import next_token
-from shoal.utils.torch_private import storage_id
 
 
 def test_repeated_calls_keep_their_dtypes_layouts_and_aliases() -> None:

@@ -17,7 +17,7 @@ from shoal.core.graph import Region, split
 from shoal.core.graph.operators.capture import Captured, capture
 from shoal.core.graph.operators.slicing import sliced
 from shoal.models import build, losses
-from shoal.utils import slices
+from shoal.tensors import slices
 from soak import some
 
 pytestmark = pytest.mark.system

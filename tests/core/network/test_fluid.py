@@ -13,9 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from core.network.test_maxmin import reference
-from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster, Link
 from shoal.core.network import AdaptiveNetwork, FluidNetwork, fluid, underlay
+from worlds.clusters import flat
 
 MEGABYTE = 1e6
 

@@ -8,13 +8,13 @@ from collections.abc import Callable
 
 import pytest
 
-from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.network import NETWORKS, AdaptiveNetwork, Network, PacketNetwork
 from shoal.core.network.messages import PACKET
 from shoal.core.world import Payload, Tag, World
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
+from worlds.clusters import flat
 
 RATE = 12.5e6
 ONE = PACKET / RATE  # seconds that a packet takes

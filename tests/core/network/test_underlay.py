@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from core.network.test_fluid import ends, shared_pipe
 from core.state.building import specs_of
 from mixing.harness import Model, Problem
-from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.network import FluidNetwork, underlay_of
 from shoal.core.state import Block, Gate
@@ -22,6 +21,7 @@ from shoal.mixing.gossip import Gossip
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.topology import Topology, make, traffic
 from shoal.utils.registry import NoOptions
+from worlds.clusters import flat
 
 SITES = [0, 0, 1, 1, 2, 2, 2, 3]
 CLUSTERS = {

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 import torch
 
-from runtime.worlds.clusters import flat
 from shoal.core.privacy import secagg
 from shoal.core.privacy.secagg import Client, Server, TooFewClients
 from shoal.core.privacy.secure_sum import from_integers, secure_sum, to_integers
@@ -14,6 +13,7 @@ from shoal.core.world import Tag
 from shoal.errors import PeerLost
 from shoal.simulation.virtual.faults import Crash
 from shoal.simulation.virtual.simulation import Simulation
+from worlds.clusters import flat
 
 NUMEL, LATENCY_S = 257, 0.01
 PEERS = [f"p{n:04d}" for n in range(5)]

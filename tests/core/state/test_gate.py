@@ -11,12 +11,12 @@ import torch
 from torch import nn
 
 from core.state.building import blocks_of
-from runtime.worlds.clusters import flat
 from shoal.core.state import Block, Gate
 from shoal.core.world import World
 from shoal.errors import Diverged, Late
 from shoal.simulation.virtual.faults import Freeze
 from shoal.simulation.virtual.simulation import Simulation
+from worlds.clusters import flat
 
 
 def blocks_with(gradients: Sequence[float], weight: float = 1.0) -> list[Block]:

@@ -14,18 +14,18 @@ import torch
 
 from lobbies import CHARTER, Run
 from shoal import compress
+from shoal.club.lending import protocol as lending
+from shoal.club.lending.listener import HostDoor
 from shoal.core import decisions
 from shoal.core import encoded as payloads
 from shoal.core.world import Members, Payload, Tag
-from shoal.mixing._delta_messages import Signs, encode
-from shoal.runtime.elastic.replicas.bases import SNAPSHOT_CODEC
-from shoal.runtime.elastic.replicas.member_state import MemberState
-from shoal.runtime.elastic.reports import Compute, MemberLinks, MemberReport
-from shoal.runtime.lending import protocol as lending
-from shoal.runtime.lending.listener import HostDoor
-from shoal.runtime.roster.time_breakdown import Spent
-from shoal.runtime.worlds.membership.ballot import Proposal, first_members, listed
-from shoal.runtime.worlds.membership.peer_view import EMPTY_NOTE, NoteChannel
+from shoal.elastic.replicas.bases import SNAPSHOT_CODEC
+from shoal.elastic.replicas.member_state import MemberState
+from shoal.elastic.reports import Compute, MemberLinks, MemberReport
+from shoal.hub.pieces import PIECE_BYTES, Artifact
+from shoal.hub.transfer_rate import DownloadStatus
+from shoal.mixing.deltas.messages import Signs, encode
+from shoal.roster.time_breakdown import Spent
 from shoal.transport import Frame, greeting
 from shoal.transport._protocol import Hello
 from shoal.transport.frame import pack
@@ -36,8 +36,8 @@ from shoal.transport.peering.invitation import Contact, Invitation
 from shoal.transport.peering.keys import key_part, peer_name
 from shoal.transport.peering.organisers import Orders, SignedOrders
 from shoal.transport.wire import Wire
-from shoal.utils.pieces import PIECE_BYTES, Artifact
-from shoal.utils.transfer_rate import DownloadStatus
+from shoal.worlds.membership.ballot import Proposal, first_members, listed
+from shoal.worlds.membership.peer_view import EMPTY_NOTE, NoteChannel
 
 HOST_KEY, FRIEND_KEY = bytes([1] * 32), bytes([2] * 32)
 HOST, FRIEND = peer_name("anna", HOST_KEY), peer_name("bob", FRIEND_KEY)

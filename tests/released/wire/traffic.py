@@ -18,17 +18,17 @@ from unittest import mock
 from released import runs
 from released.wire import records
 from runtime.worker.hosted import Members
-from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.world import Message
 from shoal.data.shards import Index
+from shoal.elastic.stages import placement
 from shoal.job import load
 from shoal.planners import planning
-from shoal.runtime.elastic.stages import placement
-from shoal.runtime.worlds.peer import ROSTER
 from shoal.simulation.virtual import world
 from shoal.simulation.virtual.faults import Arrive, Fault, Strain
 from shoal.simulation.virtual.shard_cache import VirtualShardCache
+from shoal.worlds.peer import ROSTER
+from worlds.clusters import flat
 
 CLUSTER = flat(3, latency=1e-3, bandwidth=1e6, flops=1e5)
 A, B, C = CLUSTER.peers
@@ -41,7 +41,7 @@ NARROW = flat(3, latency=1e-3, bandwidth=1e3, flops=1e5)
 EXACT = ('mixing={name="adaptive", codec="none", late=false}', "run.log_every=1")
 """On `NARROW` links this keeps the friends on standby."""
 POOL = ('plan={name="even", execution="modules", layers=["embed", "blocks.*", "norm", "head"]}', "batch.size=4")
-PRICE = "shoal.mixing.prices.Deltas.steps_per_exact_step"
+PRICE = "shoal.mixing.pricing.prices.Deltas.steps_per_exact_step"
 ARRIVAL_S = 0.5
 LAG = Strain(links=frozenset(permutations(CLUSTER.peers, 2)), at=3.0, seconds=2.0, latency=0.45)
 """A step is overdue, so the members test their links and measure them again."""

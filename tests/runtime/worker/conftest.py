@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from runtime.worlds.conftest import crowd
 from shoal.job import Job, load
+from worlds.conftest import crowd
 
 __all__ = ["crowd", "job_file", "make_job"]
 

@@ -18,7 +18,7 @@ from shoal.planners._problem import pose
 from shoal.planners._write_out import write_out
 from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Simulation
-from shoal.utils import slices
+from shoal.tensors import slices
 
 LEAST = 1e-10
 

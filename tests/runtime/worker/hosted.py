@@ -18,10 +18,10 @@ from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.state import checkpoint
 from shoal.core.world import Peer, World
+from shoal.elastic.layout import is_pooled
 from shoal.errors import UserError
+from shoal.export.export import FILE, export, newest
 from shoal.job import Job
-from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.export.export import FILE, export, newest
 from shoal.runtime.loop.settings import Order
 from shoal.runtime.loop.shard_cache import ShardCache
 from shoal.runtime.worker import Outcome, Report, RunFolder, work

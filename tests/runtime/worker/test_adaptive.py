@@ -14,7 +14,6 @@ import pytest
 import torch
 
 from runtime.worker.networks import bigram
-from runtime.worlds.clusters import flat
 from shoal import optim
 from shoal.cluster import Cluster
 from shoal.core import loading
@@ -22,17 +21,18 @@ from shoal.core.plan import Plan
 from shoal.core.state import checkpoint
 from shoal.core.world import Peer, World
 from shoal.data import samples_at
+from shoal.elastic.meeting import EpochMeeting
+from shoal.elastic.replicas.choice import Choice
+from shoal.elastic.replicas.tuning import Tuner
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.elastic.meeting import EpochMeeting
-from shoal.runtime.elastic.replicas.choice import Choice
-from shoal.runtime.elastic.replicas.tuning import Tuner
 from shoal.runtime.step.trainer import Trainer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Part, Partition
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.speed import Seconds
 from soak import some
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 
@@ -352,7 +352,7 @@ def four_take_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         return choose(replace(tuner, fixed={"period": 2 if len(tuner.speeds) > 3 else 0}))
 
     monkeypatch.setattr(Tuner, "choose", choose_by_count)
-    monkeypatch.setattr("shoal.mixing.prices.steps_per_exact_step", lambda options, **settings: 1.0)
+    monkeypatch.setattr("shoal.mixing.pricing.prices.steps_per_exact_step", lambda options, **settings: 1.0)
 
 
 @pytest.mark.usefixtures("four_take_local_steps")

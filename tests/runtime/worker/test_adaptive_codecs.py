@@ -11,7 +11,6 @@ from torch import Tensor
 
 from runtime.worker.networks import bigram
 from runtime.worker.pipelines import BASE, route
-from runtime.worlds.clusters import flat
 from shoal import compress
 from shoal.cluster import Cluster
 from shoal.core import loading
@@ -27,6 +26,7 @@ from shoal.runtime.hooks.adaptive_codecs import CODECS
 from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.trace import Event
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

@@ -18,10 +18,10 @@ from shoal.analysis.report import Progress, summarize
 from shoal.core import loading
 from shoal.core.state import best, checkpoint, rotation
 from shoal.core.world import World
+from shoal.elastic import best_model as sharing
 from shoal.errors import Notice
+from shoal.export.export import FILE, chosen, export
 from shoal.job import Job
-from shoal.runtime.elastic import best_model as sharing
-from shoal.runtime.export.export import FILE, chosen, export
 from shoal.runtime.loop import evaluation
 from shoal.runtime.step.compute import fetch
 from shoal.runtime.worker import RunFolder

@@ -13,10 +13,10 @@ from runtime.worker import test_elastic_run as replicas
 from runtime.worker import test_pooled_faults as pooled
 from shoal.core.decisions import decide_at_leader, pack_object
 from shoal.core.world import Payload, Tag, World
+from shoal.elastic import meeting
+from shoal.elastic.meeting import EpochMeeting
 from shoal.errors import Late, PeerError
 from shoal.job import Job
-from shoal.runtime.elastic import meeting
-from shoal.runtime.elastic.meeting import EpochMeeting
 from shoal.runtime.loop.run import Run
 from shoal.simulation.virtual.faults import Arrive
 from shoal.simulation.virtual.simulation import Simulation

@@ -8,10 +8,10 @@ import pytest
 
 from runtime.worker.networks import LIGHT
 from runtime.worker.programs import Train
-from runtime.worlds.processes import Crowd
 from shoal import cluster as clusters
 from shoal.runtime.worker import Outcome
 from shoal.simulation.virtual.simulation import Simulation, recorded_takes
+from worlds.processes import Crowd
 
 pytestmark = pytest.mark.system
 

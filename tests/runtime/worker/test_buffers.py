@@ -11,9 +11,9 @@ import torch
 
 from runtime.worker.networks import DATA, LOSS
 from shoal import cluster as clusters
+from shoal.export.export import export, newest
 from shoal.job import load
 from shoal.planners import planning
-from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import Report, RunFolder
 from shoal.simulation.jobs import rehearse
 

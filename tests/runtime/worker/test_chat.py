@@ -14,20 +14,20 @@ import torch
 from runtime.worker.test_best_checkpoint import overfit
 from runtime.worker.test_module_stages import plan_of
 from runtime.worker.test_published_stages import CONFIGS, DECODER, FEW_ADAPTERS, LORA, SMALL, published
-from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal.core.world import Peer, World
+from shoal.elastic.stages import placement
 from shoal.errors import ShoalError
+from shoal.export.export import export, newest
 from shoal.job import Job
-from shoal.models.decoding import Decoder, Prompt
-from shoal.runtime.elastic.stages import placement
-from shoal.runtime.export.export import export, newest
+from shoal.models.generation.decoding import Decoder, Prompt
 from shoal.runtime.loop import chat_session
 from shoal.runtime.loop.chat_session import Reply
 from shoal.runtime.loop.epoch_loop import Training
 from shoal.runtime.worker import Outcome, RunFolder, work
 from shoal.simulation.virtual.faults import Crash, Fault
 from shoal.simulation.virtual.simulation import Simulation
+from worlds.clusters import flat
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 peft = pytest.importorskip("peft", reason="needs shoal[hf]")

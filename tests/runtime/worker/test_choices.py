@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 import torch
 
-from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal.core.plan import Plan
 from shoal.core.world import World
@@ -20,6 +19,7 @@ from shoal.planners.planning import plan
 from shoal.runtime.loop.consensus import MeanModel, sizes_of
 from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Simulation
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

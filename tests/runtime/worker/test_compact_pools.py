@@ -23,10 +23,10 @@ from shoal.core import loading
 from shoal.core.plan import Plan
 from shoal.core.state import checkpoint, merge
 from shoal.core.world import World
+from shoal.elastic.stages import placement, pool_compaction, resharding
 from shoal.job import Job, load
-from shoal.runtime.elastic.stages import placement, pool_compaction, resharding
+from shoal.preparation.defaults import open_defaults
 from shoal.runtime.hooks import codec_check
-from shoal.runtime.preparation.defaults import open_defaults
 from shoal.runtime.worker import RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault
 from shoal.simulation.virtual.simulation import Simulation

@@ -24,6 +24,7 @@ from shoal.core import compiling, loading
 from shoal.core.compiling import blocks as compiled_blocks
 from shoal.core.graph.modules.recomputing import recomputing
 from shoal.core.world import World
+from shoal.devices import hardware, kernels
 from shoal.errors import UserError
 from shoal.job import Job, load
 from shoal.models import lean
@@ -31,7 +32,6 @@ from shoal.models.losses import next_token
 from shoal.planners import planning
 from shoal.runtime.worker.worker import select_executor
 from shoal.simulation.virtual.simulation import Simulation
-from shoal.utils import devices, kernels
 
 pytestmark = pytest.mark.system
 
@@ -286,7 +286,7 @@ def test_auto_compiles_long_runs_on_cuda(make_job: Callable[..., Job], monkeypat
     plan = replace(plan, costs=replace(plan.costs, forward_flops=5e11, backward_flops=1e12))
 
     def is_wanted(card: str, *settings: str) -> bool:
-        monkeypatch.setattr(devices, "describe", lambda kind, index: SimpleNamespace(model=card))
+        monkeypatch.setattr(hardware, "describe", lambda kind, index: SimpleNamespace(model=card))
         return compiling.is_wanted(make_job(*settings), plan, CUDA if card else torch.device("cpu"), is_elastic=False)
 
     assert is_wanted("NVIDIA GeForce RTX 3060", "plan.compile=auto", "run.steps=600")

@@ -9,13 +9,13 @@ import pytest
 
 from runtime.worker.networks import LIGHT
 from runtime.worker.programs import Train
-from runtime.worlds.processes import Crowd
 from shoal import cluster as clusters
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.worker import Outcome, RunFolder, work
 from shoal.simulation.virtual.simulation import Simulation
+from worlds.processes import Crowd
 
 pytestmark = pytest.mark.system
 

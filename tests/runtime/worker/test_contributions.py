@@ -12,8 +12,8 @@ from rich.console import Console
 from shoal.analysis.report.progress import Plain, Progress
 from shoal.analysis.report.speed_up import SpeedUp
 from shoal.analysis.report.summary import Summary, summarize
+from shoal.club.status import WorkerStatus
 from shoal.runtime.loop.contributions import contribution_fields
-from shoal.runtime.members.status import WorkerStatus
 from shoal.runtime.worker import Report, RunFolder
 from shoal.utils.trace import Event
 

@@ -3,7 +3,7 @@
 The nineteen defects of one published implementation, by number, and the test that shows each cannot happen here:
 1 test_layout; 2, 3, 7, 14 mixing/test_gossip; 4, 5, 14 state/test_watch; 6, 11, 13 state/test_block;
 7, 17 state/test_gate; 8, 12, 15, 16 below; 9, 10 test_virtual; 18 concerns a launcher's choice of an engine, which here
-follows the device; 19 state/test_snapshot and test_resume. The drop-in's own: tests/dropin.
+follows the device; 19 state/test_snapshot and test_resume. The drop-in's own: tests/wrapper.
 """
 
 from __future__ import annotations

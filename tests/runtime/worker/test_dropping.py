@@ -9,7 +9,6 @@ import pytest
 import torch
 from torch import nn
 
-from runtime.worlds.clusters import flat
 from shoal.core.state import checkpoint, merge
 from shoal.data.text import Windows
 from shoal.planners import planning
@@ -18,6 +17,7 @@ from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.worker import RunFolder, work
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

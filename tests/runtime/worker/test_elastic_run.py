@@ -14,10 +14,9 @@ from typing import Any, cast
 import pytest
 import torch
 
-from runtime.elastic.checks import EQUAL
-from runtime.elastic.schedules import MIXINGS
+from elastic.checks import EQUAL
+from elastic.schedules import MIXINGS
 from runtime.worker.networks import bigram
-from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.loading import load as load_ingredients
 from shoal.core.plan import Plan
@@ -25,15 +24,16 @@ from shoal.core.state import checkpoint
 from shoal.core.state.transfer import State
 from shoal.core.world import Peer, World
 from shoal.data import samples_at
+from shoal.elastic.replicas.member_state import BucketMove
+from shoal.elastic.replicas.replica_transfer import ReplicaTransfer
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.elastic.replicas.member_state import BucketMove
-from shoal.runtime.elastic.replicas.replica_transfer import ReplicaTransfer
 from shoal.runtime.step.trainer import Trainer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Jitter, Part, Partition
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

@@ -13,9 +13,9 @@ from runtime.worker.pipelines import BASE, planned, route
 from shoal import cluster as clusters
 from shoal.core import loading
 from shoal.core.plan import Plan
+from shoal.export.export import export, newest
 from shoal.job import Job
 from shoal.planners import Draft
-from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import RunFolder
 from shoal.simulation.jobs import rehearse
 

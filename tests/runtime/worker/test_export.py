@@ -18,14 +18,14 @@ from shoal.core.decisions import to_payload
 from shoal.core.plan import Plan
 from shoal.core.world import Tag, World
 from shoal.errors import BadMessage, Notice, UserError
+from shoal.export.export import FILE, export, newest
 from shoal.job import Job, load
 from shoal.planners import Draft, planning
-from shoal.runtime.export.export import FILE, export, newest
 from shoal.runtime.loop.gathering import gather
 from shoal.runtime.worker import Report, RunFolder
-from shoal.runtime.worlds.seeds import generator
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.simulation import Simulation
+from shoal.worlds.seeds import generator
 
 pytestmark = pytest.mark.system
 

@@ -20,24 +20,24 @@ from runtime.worker.networks import NET
 from runtime.worker.test_elastic_run import RUN, STEPS, crowd, train
 from runtime.worker.test_export import loss_of
 from runtime.worker.test_initial import SMALL, rounded, trained
-from runtime.worlds.clusters import flat
+from shoal.club import fitting
+from shoal.club.member import ledger_of
 from shoal.core import loading
 from shoal.core.plan import Plan
 from shoal.core.state import Block
 from shoal.core.world import Payload, Peer, Tag
 from shoal.errors import UserError
+from shoal.export.export import FILE, export, newest
 from shoal.job import Job
 from shoal.mixing.federated import GLOBAL, Federated
 from shoal.planners import planning
-from shoal.runtime.export.export import FILE, export, newest
-from shoal.runtime.members import fitting
-from shoal.runtime.members.member import ledger_of
 from shoal.runtime.step.initial import VALUES
 from shoal.runtime.worker import Report, RunFolder
 from shoal.simulation.jobs import Rehearsal, rehearse
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Part, Partition
 from shoal.simulation.virtual.world import VirtualWorld
 from soak import some
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

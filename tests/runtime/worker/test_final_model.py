@@ -14,11 +14,11 @@ from runtime.worker.networks import NET
 from runtime.worker.test_own_trouble import A, B, C, members_of
 from runtime.worker.test_pooled_faults import plans_once
 from shoal.analysis.report import Progress
+from shoal.elastic.controller import Controller
+from shoal.elastic.stages import placement
 from shoal.errors import LACKS_MEMBERS, UserError
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.elastic.controller import Controller
-from shoal.runtime.elastic.stages import placement
 from shoal.simulation.virtual.faults import Arrive, Crash, Partition
 
 pytestmark = pytest.mark.system

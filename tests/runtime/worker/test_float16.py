@@ -13,7 +13,6 @@ import torch
 from miniatures import miniature
 from runtime.worker import test_pooled_faults as pool
 from runtime.worker.networks import bigram
-from runtime.worlds.clusters import flat
 from shoal.core import loading
 from shoal.core.state import checkpoint, loss_scale
 from shoal.core.state.block import LOSS_SCALE
@@ -26,6 +25,7 @@ from shoal.simulation.jobs import rehearse
 from shoal.simulation.jobs.simulate import Rehearsal
 from shoal.simulation.virtual.faults import Arrive, Crash
 from soak import some
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

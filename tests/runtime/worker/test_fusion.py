@@ -32,9 +32,9 @@ from shoal.errors import Notice, UserError
 from shoal.job import Job, load, recipes
 from shoal.models.gpt import GPT, Block
 from shoal.planners import planning
-from shoal.planners._fusion import fused
-from shoal.planners._profile import Profile, read
-from shoal.runtime.worlds.process_world import ProcessWorld
+from shoal.planners.costs.fusion import fused
+from shoal.planners.costs.profile import Profile, read
+from shoal.worlds.process_world import ProcessWorld
 
 pytestmark = pytest.mark.system
 

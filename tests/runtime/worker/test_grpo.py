@@ -16,12 +16,12 @@ import transformers
 import reward_jobs
 from runtime.worker.hosted import Members
 from runtime.worker.pipelines import trained
-from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.core import loading
 from shoal.errors import UserError
-from shoal.models import lora, prefix_tree
+from shoal.models.adapters import lora
+from shoal.models.generation import prefix_tree
 from shoal.planners import planning
 from shoal.rewards.functions import RewardFunctions
 from shoal.runtime.worker.worker import assemble
@@ -30,6 +30,7 @@ from shoal.simulation.virtual.faults import Arrive, Crash
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.tasks._rewarded import Group, Rollout
 from shoal.tasks.grpo import Grpo
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

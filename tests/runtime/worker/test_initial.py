@@ -16,7 +16,6 @@ import torch
 import forks
 from ports import free_port
 from runtime.worker.networks import bigram
-from runtime.worlds.clusters import flat
 from shoal.core import assembly, loading
 from shoal.core.world import World
 from shoal.errors import UserError
@@ -26,6 +25,7 @@ from shoal.runtime.step.initial import alike
 from shoal.runtime.worker import Outcome, work
 from shoal.simulation.virtual.faults import Arrive
 from shoal.simulation.virtual.simulation import Simulation
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from shoal.runtime.elastic.links import LinkMeter
+from shoal.elastic.links import LinkMeter
 
 pytestmark = pytest.mark.system
 

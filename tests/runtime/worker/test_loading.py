@@ -17,15 +17,15 @@ from shoal.core.graph import fake_tensors
 from shoal.core.state import merge, snapshot
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import Notice
+from shoal.export.export import export, newest
 from shoal.job import Job
 from shoal.memory import _spill
 from shoal.models import hugging_face, saving, weight_files
 from shoal.planners import planning
-from shoal.runtime.export.export import export, newest
 from shoal.runtime.loop.consensus import MeanModel
 from shoal.runtime.worker import RunFolder
 from shoal.simulation.jobs import rehearse
-from shoal.utils import placeholders
+from shoal.tensors import placeholders
 
 pytestmark = pytest.mark.system
 

@@ -11,16 +11,16 @@ import torch
 from runtime.worker.networks import PERCEPTRON, bigram
 from runtime.worker.pipelines import BASE, largest_difference, planned, route, single_process, trained
 from runtime.worker.programs import Counted
-from runtime.worlds.processes import Crowd
 from shoal import cluster as clusters
 from shoal.core import loading
 from shoal.errors import UserError
+from shoal.export.export import export, newest
 from shoal.job import load
 from shoal.planners import Draft, planning
-from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import Report, RunFolder
 from shoal.simulation.jobs import judge, rehearse
 from shoal.simulation.virtual.simulation import Simulation
+from worlds.processes import Crowd
 
 pytestmark = pytest.mark.system
 

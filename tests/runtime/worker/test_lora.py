@@ -12,7 +12,6 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
-from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal.core import loading
 from shoal.core.graph import fake_tensors
@@ -20,12 +19,12 @@ from shoal.core.state import checkpoint
 from shoal.core.world import World
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import UserError
+from shoal.export.export import ADAPTER, export, newest
 from shoal.job import Job
-from shoal.models import lora
-from shoal.models.compact import Kind, compact
+from shoal.models.adapters import lora
+from shoal.models.frozen.compact import Kind, compact
 from shoal.planners import planning
-from shoal.runtime.export.export import ADAPTER, export, newest
-from shoal.runtime.preparation.defaults import open_defaults
+from shoal.preparation.defaults import open_defaults
 from shoal.runtime.step.handshake import brief, refuse_mismatch
 from shoal.runtime.step.setup import hello
 from shoal.runtime.worker import RunFolder
@@ -33,6 +32,7 @@ from shoal.runtime.worker.worker import assemble
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

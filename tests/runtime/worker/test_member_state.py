@@ -8,7 +8,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from shoal.data import Drawn, Leases
-from shoal.runtime.elastic.replicas.member_state import (
+from shoal.elastic.replicas.member_state import (
     NEW,
     BucketMove,
     Discarded,
@@ -17,7 +17,7 @@ from shoal.runtime.elastic.replicas.member_state import (
     must_repeat,
     plan_recovery,
 )
-from shoal.runtime.elastic.reports import MemberLinks
+from shoal.elastic.reports import MemberLinks
 from shoal.utils.deserialize import rebuilt
 
 SIZES = [100, 100, 100]

@@ -14,9 +14,9 @@ from shoal.core import loading
 from shoal.core.graph.modules.module_graph import ModuleGraph
 from shoal.core.plan import Plan
 from shoal.errors import Notice, UserError
+from shoal.export.export import export, newest
 from shoal.job import Job, load
 from shoal.planners import Draft, planning
-from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import RunFolder, work
 from shoal.simulation.virtual.simulation import Simulation
 

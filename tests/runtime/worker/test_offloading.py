@@ -9,9 +9,9 @@ import torch
 
 from runtime.worker.networks import NET, SPELLER, SPELLER_LAYERS
 from runtime.worker.pipelines import BASE, Steps, virtual
-from runtime.worlds.processes import Crowd
-from shoal.runtime.worlds.process import run_process
 from shoal.utils.trace import Trace
+from shoal.worlds.process import run_process
+from worlds.processes import Crowd
 
 pytestmark = pytest.mark.system
 

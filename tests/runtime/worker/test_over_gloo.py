@@ -12,13 +12,13 @@ import torch
 
 from runtime.worker.exact import LEAST, whole
 from runtime.worker.pipelines import BASE, Steps, single_process, virtual
-from runtime.worlds.processes import Crowd
-from runtime.worlds.strict import Strictly, check_across
 from shoal import cluster as clusters
 from shoal.cluster import Cluster
 from shoal.job import load
 from shoal.planners import planning
-from shoal.runtime.worlds.fast_links import Site
+from shoal.worlds.fast_links import Site
+from worlds.processes import Crowd
+from worlds.strict import Strictly, check_across
 
 pytestmark = pytest.mark.system
 

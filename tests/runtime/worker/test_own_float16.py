@@ -13,7 +13,7 @@ from transformers.models.llama import modeling_llama
 from runtime.worker.test_adaptive import Played
 from runtime.worker.test_unequal_records import ADAPTIVE, POOLED, A, B, MakeJob, homes, records, train
 from shoal.core.state import loss_scale
-from shoal.runtime.elastic.stages import pool_plans
+from shoal.elastic.stages import pool_plans
 from shoal.runtime.hooks import own_float16, stage_float16
 
 __all__ = ["records"]

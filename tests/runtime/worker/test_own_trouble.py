@@ -15,8 +15,8 @@ from runtime.worker.hosted import Members, Session, fill_disk
 from runtime.worker.test_pooled_faults import plans_once
 from shoal.core.state import checkpoint, rotation
 from shoal.core.world import Peer
+from shoal.elastic.stages import placement
 from shoal.job import Job
-from shoal.runtime.elastic.stages import placement
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.epoch_loop import Training
 from shoal.simulation.virtual.faults import Arrive, Crash
@@ -66,7 +66,7 @@ def test_full_disk_costs_only_its_member_the_checkpoints(
     make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, full: Peer, hosted: bool
 ) -> None:
     members = members_of(kind, make_job, tmp_path)
-    monkeypatch.setattr("shoal.runtime.elastic.stages.replication.goes_to_all", lambda job, step, best: True)
+    monkeypatch.setattr("shoal.elastic.stages.replication.goes_to_all", lambda job, step, best: True)
     fill_disk(monkeypatch, tmp_path / full, lambda step: step > 2)
     session = members.run((A, B, C), hosted=hosted)
     check_only_failure(session, full)

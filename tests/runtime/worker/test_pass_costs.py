@@ -13,8 +13,8 @@ from shoal.analysis.report.progress import Progress
 from shoal.analysis.report.speed_up import SpeedUp
 from shoal.cluster import Cluster
 from shoal.cluster.pass_cost import PassCost
+from shoal.elastic.replicas.tuning import Tuner
 from shoal.job import Job
-from shoal.runtime.elastic.replicas.tuning import Tuner
 from shoal.simulation.virtual.faults import Arrive
 
 pytestmark = pytest.mark.system

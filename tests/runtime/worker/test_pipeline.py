@@ -9,9 +9,9 @@ import torch
 
 from runtime.worker.networks import PERCEPTRON, SPELLER, SPELLER_LAYERS
 from runtime.worker.pipelines import BASE, Steps, largest_difference, single_process, virtual
-from runtime.worlds.processes import Crowd
 from shoal.errors import ShoalError
 from shoal.simulation.virtual.faults import Crash
+from worlds.processes import Crowd
 
 pytestmark = pytest.mark.system
 

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from shoal.runtime.elastic.deflation import deflated, inflated
-from shoal.runtime.elastic.stages.pool_compaction import rounded
+from shoal.elastic.deflation import deflated, inflated
+from shoal.elastic.stages.pool_compaction import rounded
 
 FACTOR = "layers.0.v_proj.lora_A.default.weight"
 

@@ -10,11 +10,11 @@ import pytest
 from runtime.worker.networks import bigram
 from runtime.worker.pipelines import BASE
 from shoal.core.world import Link
+from shoal.elastic.stages.machines import PoolMachine, assumed, cluster_of
+from shoal.elastic.stages.placement import Chooser, Placement
+from shoal.elastic.stages.pool_plans import planned
+from shoal.elastic.stages.stage_speeds import with_agreed_speeds
 from shoal.job import load
-from shoal.runtime.elastic.stages.machines import PoolMachine, assumed, cluster_of
-from shoal.runtime.elastic.stages.placement import Chooser, Placement
-from shoal.runtime.elastic.stages.pool_plans import planned
-from shoal.runtime.elastic.stages.stage_speeds import with_agreed_speeds
 
 pytestmark = pytest.mark.system
 

@@ -12,21 +12,21 @@ from typing import Any, cast
 import pytest
 
 from runtime.worker.networks import PERCEPTRON
-from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.state import checkpoint
 from shoal.core.world import Payload, Peer, Tag, World
+from shoal.elastic import controller
+from shoal.elastic.stages import placement, replication
+from shoal.elastic.stages.layout import StageLayout
 from shoal.errors import ShoalError, UserError
 from shoal.job import Job
-from shoal.runtime.elastic import controller
-from shoal.runtime.elastic.stages import placement, replication
-from shoal.runtime.elastic.stages.layout import StageLayout
 from shoal.runtime.step import state_transfer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.world import VirtualWorld
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

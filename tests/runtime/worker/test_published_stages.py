@@ -16,7 +16,7 @@ from shoal.core.plan import Plan
 from shoal.job import Job, load
 from shoal.runtime.worker import work
 from shoal.simulation.virtual.simulation import Simulation
-from shoal.utils.tensors import is_base_weight
+from shoal.tensors.storage import is_base_weight
 
 pytestmark = pytest.mark.system
 

@@ -12,7 +12,6 @@ from torch import Tensor, nn
 
 from runtime.worker.networks import bigram
 from runtime.worker.pipelines import planned, route
-from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal.cluster import Cluster
 from shoal.core import loading
@@ -26,6 +25,7 @@ from shoal.runtime.step.trainer import step_length
 from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Jitter, Simulation
 from shoal.utils import registry
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

@@ -10,7 +10,6 @@ import pytest
 
 from runtime.worker.networks import LIGHT
 from runtime.worker.programs import Train
-from runtime.worlds.processes import SETTINGS, Crowd
 from shoal import cluster as clusters
 from shoal.core.state import checkpoint
 from shoal.job import Job
@@ -19,6 +18,7 @@ from shoal.runtime.worker import Outcome, RunFolder, work
 from shoal.simulation.virtual.faults import Jitter, Leave
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
+from worlds.processes import SETTINGS, Crowd
 
 pytestmark = pytest.mark.system
 

@@ -16,22 +16,22 @@ import pytest
 from runtime.worker import test_elastic_run as replicas
 from runtime.worker.allocations import Allocations, watched
 from runtime.worker.networks import bigram
-from runtime.worlds.clusters import flat
 from shoal.core.state import packing
 from shoal.core.world import Peer, Tag, World
+from shoal.elastic.layout import is_pooled
+from shoal.elastic.meeting import EpochMeeting
+from shoal.elastic.replicas.layout import ReplicaLayout
+from shoal.elastic.stages import layout
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.elastic.meeting import EpochMeeting
-from shoal.runtime.elastic.replicas.layout import ReplicaLayout
-from shoal.runtime.elastic.stages import layout
 from shoal.runtime.step import state_transfer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Partition, Strain
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.world import VirtualWorld
 from systems.learning_at_home import test_elastic_experts as experts
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

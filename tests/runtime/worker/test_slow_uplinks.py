@@ -9,19 +9,19 @@ import pytest
 
 from runtime.worker.hosted import Members
 from runtime.worker.test_adaptive import ALONE_S, BATCH, FAST, FLOPS, RUN, homes, plan_of, storm, train
-from runtime.worlds.clusters import flat
 from shoal.core.loading import digest_of
 from shoal.core.world import Link
-from shoal.mixing._deltas import StreamedDeltas
-from shoal.mixing.agreed import AGREED
-from shoal.mixing.loss_costs import steps_per_exact_step
+from shoal.elastic.replicas.layout import LEFT_OUT
+from shoal.mixing.deltas.agreed import AGREED
+from shoal.mixing.deltas.streaming import StreamedDeltas
+from shoal.mixing.pricing.loss_costs import steps_per_exact_step
 from shoal.planners import planning
-from shoal.runtime.elastic.replicas.layout import LEFT_OUT
-from shoal.runtime.worlds.membership.roster import Roster
-from shoal.runtime.worlds.peer import ROSTER
 from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Freeze, Partition, Strain
 from shoal.simulation.virtual.world import VirtualWorld
+from shoal.worlds.membership.roster import Roster
+from shoal.worlds.peer import ROSTER
 from soak import some
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

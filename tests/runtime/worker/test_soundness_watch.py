@@ -9,8 +9,8 @@ import pytest
 
 from shoal.core.state.soundness import Returns, Soundness, Verdict
 from shoal.data import Leases
+from shoal.elastic.returning import _deciding
 from shoal.job import Job
-from shoal.runtime.elastic.returning import _deciding
 from shoal.runtime.loop.divergence import Losses, SoundnessWatch, after_alarm
 
 

@@ -12,9 +12,9 @@ import torch
 from shoal import cluster as clusters
 from shoal.core import loading
 from shoal.data import step_samples
+from shoal.export.export import export, newest
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import RunFolder
 from shoal.simulation.jobs import rehearse
 

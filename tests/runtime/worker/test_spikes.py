@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from runtime.elastic.test_night import notes, three
+from elastic.test_night import notes, three
 from runtime.worker import test_federated_run as runs
 from runtime.worker.hosted import Members
 from runtime.worker.networks import bigram

@@ -14,22 +14,22 @@ from torch import Tensor
 from runtime.worker.pipelines import BASE, single_process, trained
 from runtime.worker.programs import Train
 from runtime.worker.test_both_worlds import SEED, in_processes, in_virtual_time
-from runtime.worlds.processes import Crowd
 from shoal import cluster as clusters
 from shoal.core import loading
 from shoal.core.graph import split
 from shoal.core.plan import Plan
 from shoal.core.state import checkpoint
 from shoal.errors import UserError
+from shoal.export.export import export
 from shoal.job import Job, load
 from shoal.planners import Draft, Estimator, Stage, planning
 from shoal.planners._problem import pose
 from shoal.planners._write_out import write_out
-from shoal.runtime.export.export import export
 from shoal.runtime.worker import Report, RunFolder
 from shoal.simulation.jobs import rehearse
-from shoal.utils import slices
+from shoal.tensors import slices
 from soak import some
+from worlds.processes import Crowd
 
 pytestmark = pytest.mark.system
 

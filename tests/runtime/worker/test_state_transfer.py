@@ -7,7 +7,6 @@ from collections.abc import Mapping
 import pytest
 import torch
 
-from runtime.worlds.clusters import flat
 from shoal.core.state.packing import Packed, pack
 from shoal.core.state.transfer import State
 from shoal.core.world import Payload, Peer, Tag, World
@@ -16,6 +15,7 @@ from shoal.runtime.step import state_transfer
 from shoal.runtime.step.state_transfer import Move, no_install, no_source, transfer
 from shoal.simulation.virtual.faults import Delay
 from shoal.simulation.virtual.simulation import Simulation
+from worlds.clusters import flat
 
 A, B, C = flat(3).peers
 TAG = Tag("state", 4)

@@ -13,7 +13,6 @@ from runtime.worker import test_published_stages
 from runtime.worker.test_module_stages import plan_of
 from runtime.worker.test_published_stages import DECODER, LORA, apart, published
 from runtime.worker.test_unequal_records import A, homes, train
-from runtime.worlds.clusters import flat
 from shoal.core.plan import Plan
 from shoal.core.world import dense
 from shoal.errors import BadMessage
@@ -21,6 +20,7 @@ from shoal.job import Job
 from shoal.mixing import _lookups
 from shoal.simulation.jobs.evaluator import rehearsed
 from shoal.simulation.virtual.faults import Crash
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

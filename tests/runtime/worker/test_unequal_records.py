@@ -19,7 +19,6 @@ from runtime.worker.pipelines import trained
 from runtime.worker.test_adaptive import Played
 from runtime.worker.test_module_stages import held_out_loss, plan_of
 from runtime.worker.test_published_stages import FEW_ADAPTERS, LORA, apart, published
-from runtime.worlds.clusters import flat
 from shoal.analysis.report import Progress
 from shoal.analysis.report.speed_up import SpeedUp
 from shoal.cluster import Cluster
@@ -27,16 +26,17 @@ from shoal.core.graph.modules import eager, recomputing
 from shoal.core.graph.modules.keeping import KeptActivations
 from shoal.core.plan import Plan
 from shoal.core.world import Link, Peer, World
+from shoal.elastic import monitor, timing
+from shoal.elastic.replicas import layout
+from shoal.elastic.replicas.replica_transfer import ReplicaTransfer
+from shoal.elastic.stages import forecast, placement, pool_plans
+from shoal.elastic.stages.machines import PoolMachine
+from shoal.elastic.stages.placement import Chooser, Placement
+from shoal.elastic.stages.pool_plans import planned
 from shoal.job import Job
-from shoal.models.stored import Stored
-from shoal.planners import _estimate, planning
-from shoal.runtime.elastic import monitor, timing
-from shoal.runtime.elastic.replicas import layout
-from shoal.runtime.elastic.replicas.replica_transfer import ReplicaTransfer
-from shoal.runtime.elastic.stages import forecast, placement, pool_plans
-from shoal.runtime.elastic.stages.machines import PoolMachine
-from shoal.runtime.elastic.stages.placement import Chooser, Placement
-from shoal.runtime.elastic.stages.pool_plans import planned
+from shoal.models.frozen.stored import Stored
+from shoal.planners import planning
+from shoal.planners.costs import estimate
 from shoal.runtime.loop import samples
 from shoal.runtime.step import pipeline, tapering
 from shoal.runtime.worker import Outcome, Report, work
@@ -44,6 +44,7 @@ from shoal.simulation.virtual.faults import Arrive, Crash, Fault
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.speed import Seconds
 from soak import some
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 
@@ -435,8 +436,8 @@ def test_the_planner_expects_rounded_activations_only_beside_a_compressed_link(
     job = records(*POOLED, "batch.micro=1", "plan.recompute=true", f'compress.name="{codec}"')
     cluster = flat(2, latency=1e-4, bandwidth=1e7, flops=4e6, memory_bandwidth=1e12)
     before = planned(job, cluster)
-    spy = Mock(wraps=_estimate.spared_share)
-    monkeypatch.setattr(_estimate, "spared_share", spy)
+    spy = Mock(wraps=estimate.spared_share)
+    monkeypatch.setattr(estimate, "spared_share", spy)
     assert bool(planning.recut(job, cluster, before, selective=True).codecs) == rounded
     assert {call.kwargs["rounded"] for call in spy.call_args_list} == {rounded}
 

@@ -14,8 +14,8 @@ from shoal import job
 from shoal.cli.main import main
 from shoal.core import costs, loading
 from shoal.errors import UserError
+from shoal.export.export import export, newest
 from shoal.planners import planning
-from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import Report, RunFolder
 from shoal.simulation.jobs import rehearse
 

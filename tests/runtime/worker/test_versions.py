@@ -8,7 +8,7 @@ from torch.distributed import HashStore
 
 import shoal
 from shoal.errors import UserError
-from shoal.runtime.processes.external import torchrun
+from shoal.processes.external import torchrun
 from shoal.runtime.step import handshake
 from shoal.runtime.step.handshake import Hello, brief, judge, refuse_mismatch
 from shoal.transport import _protocol as transport

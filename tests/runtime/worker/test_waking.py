@@ -12,9 +12,9 @@ from runtime.worker import test_pooled_faults as pooled
 from runtime.worker.test_elastic_run import MIXINGS, RUN, train
 from runtime.worker.test_member_state import SIZES, at, halves
 from shoal.data import Leases
+from shoal.elastic.replicas import lineage
+from shoal.elastic.replicas.member_state import MOST_UPDATES_APART, MemberState, plan_recovery
 from shoal.job import Job
-from shoal.runtime.elastic.replicas import lineage
-from shoal.runtime.elastic.replicas.member_state import MOST_UPDATES_APART, MemberState, plan_recovery
 from shoal.simulation.virtual.faults import Fault, Freeze, Partition
 from soak import some
 

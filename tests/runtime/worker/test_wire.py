@@ -13,7 +13,6 @@ from torch import Tensor
 
 from runtime.worker.networks import PERCEPTRON
 from runtime.worker.pipelines import BASE, planned, route, trained
-from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal.compress import parse
 from shoal.core.plan import Edge, Plan
@@ -24,6 +23,7 @@ from shoal.planners import Draft
 from shoal.runtime.step.wire import Mask, Wire
 from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Simulation
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

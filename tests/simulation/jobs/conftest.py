@@ -10,7 +10,7 @@ import pytest
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.planners import planning
-from shoal.runtime.preparation.prepare import Prepared
+from shoal.preparation.prepare import Prepared
 from shoal.runtime.worker import RunFolder
 
 TEXT = "the quick brown fox jumps over the lazy dog, and the dog does not mind. " * 60

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from runtime.worlds.clusters import flat
 from shoal.job import load
 from shoal.planners import planning
 from shoal.simulation.jobs import judge
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from runtime.worlds.clusters import flat
 from shoal.errors import PeerLost
 from shoal.planners import planning
-from shoal.runtime.preparation.prepare import Prepared
+from shoal.preparation.prepare import Prepared
 from shoal.runtime.worker import Report
 from shoal.simulation.jobs import Rehearsal, planned, rehearse
 from shoal.simulation.lab import Change, load_script
 from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, FullDisk, Part, Partition, Strain
 from simulation.lab.hosts import make
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

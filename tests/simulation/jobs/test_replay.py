@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from shoal.errors import Diverged, UserError
-from shoal.runtime.preparation.prepare import Prepared
-from shoal.runtime.processes.logs import EventLog, last_session, last_versions, read_events
+from shoal.preparation.prepare import Prepared
+from shoal.processes.logs import EventLog, last_session, last_versions, read_events
 from shoal.runtime.worker import Report
 from shoal.simulation.jobs import Recording, Rehearsal, rehearse, replay
 from shoal.utils.installation import full_version

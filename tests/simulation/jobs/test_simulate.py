@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from shoal.errors import UserError
-from shoal.runtime.preparation.prepare import Prepared
+from shoal.preparation.prepare import Prepared
 from shoal.runtime.worker import Report
 from shoal.simulation.jobs import rehearse
 

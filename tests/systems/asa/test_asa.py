@@ -10,7 +10,7 @@ import pytest
 
 from planners.graphs import chain, cluster, random_chain, random_cluster
 from shoal.planners import Draft, Estimator, Problem, Stage
-from shoal.planners._exchange import holders
+from shoal.planners.costs.exchange import holders
 from shoal.systems.asa.asa import Table
 from shoal.utils import registry
 from soak import some

@@ -17,18 +17,18 @@ from runtime.worker.networks import LIGHT, bigram
 from runtime.worker.pipelines import BASE, Steps, virtual
 from runtime.worker.programs import Train
 from runtime.worker.test_both_worlds import SEED, in_processes, in_virtual_time
-from runtime.worlds.processes import Crowd
 from shoal import cluster as clusters
 from shoal.analysis.predict.choices import Choice, plan_of
 from shoal.core.world import Payload, Peer, Tag, World
 from shoal.job import load
 from shoal.planners import planning
-from shoal.planners._collectives import MOST_PIECES, best_piece_count
+from shoal.planners.costs.collectives import MOST_PIECES, best_piece_count
 from shoal.runtime.worker import Outcome
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.jobs.evaluator import rehearsed
 from shoal.simulation.virtual.faults import Crash
 from shoal.systems.caramel.windows import BeforeFirstUse
+from worlds.processes import Crowd
 
 pytestmark = pytest.mark.system
 

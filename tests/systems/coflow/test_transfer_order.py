@@ -11,7 +11,6 @@ import torch
 from runtime.worker.exact import check_exact
 from runtime.worker.pipelines import BASE, planned, route, trained
 from runtime.worker.test_tensor_parallel import FOUR_HEADS, stages
-from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal.core.world import Payload, Tag, World, only_bytes
 from shoal.job import load
@@ -22,6 +21,7 @@ from shoal.systems.coflow.policies import POLICIES, order
 from shoal.systems.coflow.step_coflows import step_graph
 from shoal.systems.coflow.transfer_order import OrderedWorld
 from soak import some
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

@@ -14,7 +14,7 @@ from shoal.core.graph import OpGraph
 from shoal.core.graph.opgraph import group
 from shoal.errors import UserError
 from shoal.planners import Draft, Estimator, Problem, check
-from shoal.planners._chain import Chain
+from shoal.planners.costs.chain import Chain
 from shoal.systems.dlplacer.dlplacer import Options, dlplacer
 from shoal.systems.dlplacer.placing import Placing
 from shoal.systems.shared.layer_units import units

@@ -173,12 +173,12 @@ def test_optimism_ends_a_chase_that_plain_steps_only_widen() -> None:
     """With real buckets, on several workers with different starting points."""
     from core.state.building import specs_of
     from mixing.harness import owners_of, topology_of
-    from runtime.worlds.clusters import flat
     from shoal.core.state import Gate, Watch, make_blocks
     from shoal.core.world import Work, World
     from shoal.mixing import Context
     from shoal.mixing.gossip import Gossip
     from shoal.simulation.virtual.simulation import Simulation
+    from worlds.clusters import flat
 
     def radius(kind: Any, options: Any) -> float:
         async def play(world: World) -> float:

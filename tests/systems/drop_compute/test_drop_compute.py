@@ -12,7 +12,6 @@ import pytest
 import torch
 
 from runtime.worker.networks import LIGHT, bigram
-from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal.cluster import Cluster
 from shoal.core import loading
@@ -27,6 +26,7 @@ from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Jitter, Simulation
 from shoal.systems.drop_compute import drop_compute
 from shoal.systems.drop_compute.drop_compute import CHOICES, select_threshold
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

@@ -10,7 +10,7 @@ from planners.graphs import chain, cluster, with_regions
 from shoal.errors import UserError
 from shoal.planners import Draft, Estimator, Problem
 from shoal.planners._assemble import routes_of
-from shoal.planners._split import over
+from shoal.planners.costs.split import over
 from shoal.systems.fpdeep.fpdeep import Options, fpdeep
 
 pytestmark = pytest.mark.system

@@ -11,7 +11,6 @@ from unittest import mock
 import pytest
 
 from runtime.worker.networks import bigram
-from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.world import Peer, World
 from shoal.job import Job
@@ -22,6 +21,7 @@ from shoal.simulation.virtual.simulation import Simulation
 from shoal.systems.gwtf import finding
 from shoal.systems.gwtf.flow_trainer import FlowTrainer
 from soak import some
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 
 from mixing.harness import FLOPS, Array, model_specs, owners_of
-from runtime.worlds.clusters import flat
 from shoal.core.state import Block, Gate
 from shoal.core.world import Message, Payload, Tag, Work, World
 from shoal.mixing import Context
@@ -22,6 +21,7 @@ from shoal.systems.hop.hop import TOKEN, UPDATE, Hop
 from soak import some
 from systems.hop.hop_reference import Rules, begins, bounds, distances
 from systems.hop.test_hop import RULES, circulant, options, topology
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

@@ -8,13 +8,13 @@ from contextlib import nullcontext
 import pytest
 import torch
 
-from runtime.worlds.clusters import flat
 from shoal.core.world import Peer, Tag, World, dense
 from shoal.simulation.virtual.faults import Freeze
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.systems.learning_at_home.client import Asking
 from shoal.systems.learning_at_home.host import ANSWER, ASK, Ask, Host
 from soak import some
+from worlds.clusters import flat
 
 GRACE = 0.5
 EXPIRY = 3.0

@@ -11,18 +11,18 @@ from typing import Any
 import pytest
 
 from runtime.worker.test_export import loss_of
-from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.world import Peer, World
 from shoal.errors import PeerLost, UserError
+from shoal.export.export import export, newest
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Part
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.trace import Trace
 from soak import some
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

@@ -12,20 +12,20 @@ import torch
 
 from runtime.worker.pipelines import BASE, largest_difference, single_process
 from runtime.worker.test_export import loss_of, ran
-from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal.core.plan import Plan
 from shoal.core.world import World
 from shoal.errors import Late, UserError
+from shoal.export.export import export, newest
 from shoal.job import Job, load
 from shoal.planners import planning
-from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import Report, RunFolder
 from shoal.runtime.worker.worker import assemble
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.faults import Delay, Freeze
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

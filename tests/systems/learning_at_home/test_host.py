@@ -9,13 +9,13 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from runtime.worlds.clusters import flat
 from shoal.core.state import make_blocks
 from shoal.core.state.layout import plan_blocks
 from shoal.core.world import Owners, Tag, World, dense
 from shoal.errors import BadMessage
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.systems.learning_at_home.host import ASK, Ask, Expert, Host
+from worlds.clusters import flat
 
 RATE = 0.1
 

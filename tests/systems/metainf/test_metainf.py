@@ -12,7 +12,7 @@ from planners.graphs import chain, cluster
 from shoal.errors import UserError
 from shoal.planners import Estimator, Problem, tried
 from shoal.planners._cases import Case
-from shoal.planners._experience import case_of, guesses, logs, simulated
+from shoal.planners.costs.experience import case_of, guesses, logs, simulated
 from shoal.systems.metainf.metainf import Options, metainf
 from systems.hexiscale.test_hexiscale import boxes, problem
 

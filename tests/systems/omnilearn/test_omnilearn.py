@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from runtime.worker.networks import bigram
 from runtime.worker.pipelines import single_process
-from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal.core.world import World
 from shoal.errors import UserError
@@ -22,6 +21,7 @@ from shoal.runtime.step.batch_shares import BatchController
 from shoal.runtime.worker import Outcome, RunFolder, work
 from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Jitter, Simulation
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

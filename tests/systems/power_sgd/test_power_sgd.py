@@ -17,9 +17,9 @@ from mixing.compressed import assert_close, assert_same_bits, grads
 from mixing.harness import Array, Problem, Setting, adamw, train
 from shoal.core.state import Block
 from shoal.mixing.all_reduce import AllReduce
-from shoal.runtime.worlds.seeds import generator
 from shoal.simulation.virtual.faults import Delay, Jitter
 from shoal.systems.power_sgd import power_sgd
+from shoal.worlds.seeds import generator
 
 pytestmark = pytest.mark.system
 

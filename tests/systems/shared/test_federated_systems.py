@@ -13,7 +13,6 @@ from torch import Tensor
 
 from runtime.worker.test_elastic_run import RUN
 from runtime.worker.test_federated_run import notes, simulate
-from runtime.worlds.clusters import flat
 from shoal.core import loading
 from shoal.core.world import Payload, Peer, Tag
 from shoal.errors import UserError
@@ -26,6 +25,7 @@ from shoal.simulation.virtual.faults import Arrive, Crash
 from shoal.simulation.virtual.world import VirtualWorld
 from shoal.systems.feddtl.feddtl import FedDTL
 from task_jobs import write_images
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

@@ -10,7 +10,6 @@ import pytest
 import miniature
 from runtime.worker.networks import bigram
 from runtime.worker.pipelines import BASE
-from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal.job import load, recipes
 from shoal.planners import planning
@@ -18,6 +17,7 @@ from shoal.runtime.worker import Outcome, RunFolder
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.faults import Arrive, Crash
 from soak import some
+from worlds.clusters import flat
 
 pytestmark = pytest.mark.system
 

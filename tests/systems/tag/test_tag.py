@@ -12,7 +12,7 @@ import pytest
 from planners.graphs import chain, cluster, random_chain, random_cluster
 from shoal.core.graph.opgraph import LinearMap
 from shoal.planners import Draft, Estimator, Problem, Stage
-from shoal.planners._factors import with_factors, worth
+from shoal.planners.costs.factors import with_factors, worth
 from shoal.systems.tag.tag import Options, Tree, explore, tag
 from soak import some
 

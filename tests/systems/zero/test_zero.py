@@ -13,7 +13,6 @@ from runtime.worker.exact import check_exact
 from runtime.worker.networks import bigram
 from runtime.worker.pipelines import BASE, Steps
 from runtime.worker.test_other_plan import SETS, copied, joined, losses, states
-from runtime.worlds.processes import Crowd
 from shoal import cluster as clusters
 from shoal.core.state import Block
 from shoal.core.world import World
@@ -23,6 +22,7 @@ from shoal.planners import planning
 from shoal.runtime.worker.worker import assemble
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.faults import Leave
+from worlds.processes import Crowd
 
 pytestmark = pytest.mark.system
 

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 import shoal
+from shoal.hub.pieces import PIECE_BYTES, Artifact
 from shoal.transport.peering import Admitted, Refused
 from shoal.transport.peering._protocol import GREETING_BYTES
 from shoal.transport.peering.admission import (
@@ -19,7 +20,6 @@ from shoal.transport.peering.admission import (
 )
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import key_part, peer_name, public_key
-from shoal.utils.pieces import PIECE_BYTES, Artifact
 
 CHARTER, CATALOGUE = RunCredentials(bytes(range(32))), Artifact.of(bytes(24 * PIECE_BYTES))
 NOW = 1_700_000_000.0

@@ -10,9 +10,9 @@ import pytest
 
 from lobbies import Run
 from shoal.errors import PeerLost, UserError
+from shoal.hub.pieces import PIECE_BYTES, Artifact
 from shoal.transport.peering.downloads import ArtifactStore
 from shoal.transport.peering.piece_requests import LEAST_WINDOW, WINDOW, Download
-from shoal.utils.pieces import PIECE_BYTES, Artifact
 
 CONTENT = random.Random(0).randbytes(40 * PIECE_BYTES + 1234)
 PARCEL = Artifact.of(CONTENT)

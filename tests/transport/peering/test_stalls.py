@@ -10,16 +10,16 @@ from unittest import mock
 import pytest
 
 from lobbies import Run
+from shoal.club.hub_mirror import HubMirror
 from shoal.errors import PeerLost
-from shoal.runtime.members.hub_mirror import HubMirror
+from shoal.hub import repositories
+from shoal.hub.pieces import PIECE_BYTES, Artifact
+from shoal.hub.transfer_rate import RateMeter
 from shoal.simulation.virtual.clock import VirtualLoop
 from shoal.transport import Frame
 from shoal.transport.peering.downloads import PATIENCE_S, STALL_S, Stalled
 from shoal.transport.peering.lobby import Lobby
 from shoal.transport.peering.piece_requests import LONGEST_PAUSE_S
-from shoal.utils import hub
-from shoal.utils.pieces import PIECE_BYTES, Artifact
-from shoal.utils.transfer_rate import RateMeter
 
 PIECES = 6
 CONTENT = b"".join(bytes([number]) * PIECE_BYTES for number in range(PIECES))
@@ -167,7 +167,7 @@ def test_the_hub_as_the_only_source_is_waited_for_until_the_deadline(outage_s: f
     async def read(numbers: range):
         for number in numbers:
             if number and now() < outage_s:
-                raise hub.Unavailable("the Hub cannot be reached") from ConnectionError()
+                raise repositories.Unavailable("the Hub cannot be reached") from ConnectionError()
             yield CONTENT[number * PIECE_BYTES : (number + 1) * PIECE_BYTES]
 
     async def script(scene: Scene) -> None:
@@ -183,5 +183,5 @@ def test_the_hub_as_the_only_source_is_waited_for_until_the_deadline(outage_s: f
                 await fetch
 
     pytest.importorskip("huggingface_hub", reason="needs shoal[hf]")
-    with mock.patch("shoal.runtime.members.hub_mirror._in_thread", lambda pieces: pieces):
+    with mock.patch("shoal.club.hub_mirror._in_thread", lambda pieces: pieces):
         play(script)

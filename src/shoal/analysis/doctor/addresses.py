@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from shoal.analysis.doctor.finding import Finding, fail, note, ok, warn
 from shoal.analysis.doctor.network import Network
-from shoal.runtime.worlds.process_addresses import as_torch_calls, is_loopback
+from shoal.worlds.process_addresses import as_torch_calls, is_loopback
 
 CARRIER_NAT = ipaddress.ip_network("100.64.0.0/10")
 DOCKER = ipaddress.ip_network("172.17.0.0/16")

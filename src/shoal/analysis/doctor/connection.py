@@ -18,11 +18,11 @@ from shoal.analysis.probe.bandwidth import LARGEST_BYTES
 from shoal.analysis.probe.figures import Settings
 from shoal.core.world import Peer, World
 from shoal.errors import BadMessage, PeerLost
-from shoal.runtime.worlds import process_addresses
-from shoal.runtime.worlds.mesh import Mesh
-from shoal.runtime.worlds.process import take_part
 from shoal.transport import Frame, Hello, Limits, Meeting, OnFrame, OnLost
 from shoal.transport.streams import Streams
+from shoal.worlds import process_addresses
+from shoal.worlds.mesh import Mesh
+from shoal.worlds.process import take_part
 
 LISTENER, TESTER = "listener", "tester"
 NOTE = "doctor-note"

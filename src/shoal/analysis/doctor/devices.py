@@ -13,10 +13,10 @@ import torch
 import torch.distributed as dist
 
 from shoal.analysis.doctor.finding import Finding, fail, note, ok, warn
+from shoal.devices.hardware import GpuInfo, gpus, has_nvidia_driver, listed_gpus, torch_build
 from shoal.errors import UserError
-from shoal.runtime.processes.self_test import self_test
+from shoal.processes.self_test import self_test
 from shoal.utils.cgroups import grant, memory_bytes, processors, read_file
-from shoal.utils.devices import GpuInfo, gpus, has_nvidia_driver, listed_gpus, torch_build
 from shoal.utils.installation import pip_command, replace_torch_hint
 from shoal.utils.units import show_bytes
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 
 from shoal.analysis.doctor.finding import Finding, fail, from_error, note, ok, warn
 from shoal.errors import UserError
-from shoal.runtime.processes.external.ranks import place
-from shoal.runtime.worlds.rendezvous import from_environment
-from shoal.runtime.worlds.slurm import as_torchrun
+from shoal.processes.external.ranks import place
+from shoal.worlds.rendezvous import from_environment
+from shoal.worlds.slurm import as_torchrun
 
 _RANK_KEYS, _RENDEZVOUS_KEYS = ("RANK", "WORLD_SIZE"), ("MASTER_ADDR", "MASTER_PORT")
 _HINT = "start workers with torchrun, which sets all four; or unset them"

@@ -20,9 +20,9 @@ from shoal.analysis.probe.messages import hear, tell
 from shoal.analysis.probe.ping import WITHIN, pong, wall_clock
 from shoal.core.world import World
 from shoal.errors import PeerError, UserError
-from shoal.runtime.worlds.process_addresses import family
 from shoal.transport.greeting import reason
 from shoal.utils.installation import full_version
+from shoal.worlds.process_addresses import family
 
 LEAST_PORT = 1024
 """Privileged ports are never called back."""

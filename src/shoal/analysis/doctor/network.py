@@ -10,7 +10,7 @@ from pathlib import Path
 
 from shoal.analysis.doctor.endpoint import Endpoint
 from shoal.errors import UserError
-from shoal.runtime.worlds import process_addresses
+from shoal.worlds import process_addresses
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -19,11 +19,11 @@ from shoal.analysis.probe.messages import hear, tell
 from shoal.analysis.probe.ping import WITHIN, ping, wall_clock
 from shoal.core.world import World
 from shoal.errors import PeerError, UserError
-from shoal.runtime.worlds import process_addresses as addresses
 from shoal.transport.peering.address import Address, is_name, split
 from shoal.transport.peering.resolving import resolved
 from shoal.utils.installation import full_version, is_same_version
 from shoal.utils.units import show_bandwidth, show_latency
+from shoal.worlds import process_addresses as addresses
 
 CLOCKS_APART = 1.0
 _LISTEN = "shoal doctor --listen must be running there, and serves one tester at a time"

@@ -10,9 +10,9 @@ from typing import Literal
 
 from shoal.analysis.doctor.finding import Finding, fail, ok, warn
 from shoal.errors import UserError
-from shoal.runtime.worlds.process_addresses import PORT_RANGE, port_owner, port_range
 from shoal.utils import system
 from shoal.utils.text import plural
+from shoal.worlds.process_addresses import PORT_RANGE, port_owner, port_range
 
 PortState = Literal["free", "taken", "forbidden"]
 _MAX_PORTS_CHECKED = 2000

@@ -22,13 +22,13 @@ from shoal.analysis.doctor.devices import Machine, check_devices
 from shoal.analysis.doctor.finding import Finding, fail, ok, warn
 from shoal.analysis.report.memory import TOLERANCE, peak_memory
 from shoal.data.tokenizer import save_bytes
+from shoal.devices.hardware import CHOICE
 from shoal.models import hugging_face
-from shoal.planners.overhead import CONTEXT_BYTES, TORCH_BYTES
-from shoal.runtime.preparation.precision import own_precision
-from shoal.runtime.preparation.prepare import read
-from shoal.runtime.processes.logs import read_events
+from shoal.planners.memory.overhead import CONTEXT_BYTES, TORCH_BYTES
+from shoal.preparation.precision import own_precision
+from shoal.preparation.prepare import read
+from shoal.processes.logs import read_events
 from shoal.runtime.worker import RunFolder
-from shoal.utils.devices import CHOICE
 from shoal.utils.imports import module_command
 from shoal.utils.installation import full_version
 from shoal.utils.system import own_group

@@ -1,4 +1,5 @@
-"""Why a run took as long as it did, and what would make it faster.
+"""Why a run took as long as it did, and what would make it faster. Predictions for a run that has not begun are in
+`shoal.analysis.predict`.
 
 `explain` reads a real or simulated run; of an elastic run, the last membership epoch. The `Graph` of its computations
 and transfers gives the critical path, a sequence of `Piece`s that together last as long as the run. A `Replayer`

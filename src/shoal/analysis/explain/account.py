@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from shoal.core.world import Peer
+from shoal.processes.log_reader import Logs
 from shoal.runtime.loop.interludes import INTERLUDE
-from shoal.runtime.processes.log_reader import Logs
 from shoal.utils.trace import Event
 
 START = "start-up"

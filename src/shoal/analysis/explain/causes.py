@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from shoal.analysis.explain.graph import EXACT_S, REAL_S, Graph, Kind, Piece
 from shoal.analysis.explain.recorded import Recorded
+from shoal.club.time_accounting import BACKGROUND, spent
 from shoal.core.world import Peer
-from shoal.runtime.members.time_accounting import BACKGROUND, spent
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

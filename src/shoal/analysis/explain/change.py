@@ -16,15 +16,15 @@ from shoal.core import link_codecs
 from shoal.core.plan import Plan
 from shoal.core.world import Link as MeasuredLink
 from shoal.core.world import Peer
+from shoal.elastic.layout import is_pooled
+from shoal.elastic.replicas.tuning import is_adaptive
+from shoal.elastic.stages import placement
+from shoal.elastic.stages.machines import PoolMachine
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.job.stored import load_stored
 from shoal.planners import planning
-from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.elastic.replicas.tuning import is_adaptive
-from shoal.runtime.elastic.stages import placement
-from shoal.runtime.elastic.stages.machines import PoolMachine
-from shoal.runtime.preparation import relocation
+from shoal.preparation import relocation
 from shoal.runtime.worker import RunFolder
 from shoal.utils import registry, toml
 from shoal.utils.schema import nearest

@@ -5,11 +5,11 @@ from __future__ import annotations
 from shoal.analysis.explain.epochs import split
 from shoal.analysis.explain.recorded import STEPS
 from shoal.analysis.steps import StepTable
+from shoal.club.time_accounting import spent
 from shoal.core.world import Peer
-from shoal.runtime.members.time_accounting import spent
-from shoal.runtime.processes.log_reader import Logs
-from shoal.runtime.roster.credentials import NetworkFolder
-from shoal.runtime.roster.time_breakdown import Spent
+from shoal.processes.log_reader import Logs
+from shoal.roster.credentials import NetworkFolder
+from shoal.roster.time_breakdown import Spent
 
 
 def remote_totals(logs: Logs) -> dict[Peer, Spent]:

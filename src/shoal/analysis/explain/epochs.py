@@ -19,13 +19,13 @@ from shoal.cluster import Cluster
 from shoal.cluster.local import NETWORK
 from shoal.core.plan import Plan
 from shoal.core.world import Link, Members, Peer
+from shoal.elastic.replicas.tuning import is_adaptive
+from shoal.elastic.stages.machines import PoolMachine, cluster_of
+from shoal.elastic.stages.placement import Placement, layers_of
 from shoal.errors import UserError
-from shoal.runtime.elastic.replicas.tuning import is_adaptive
-from shoal.runtime.elastic.stages.machines import PoolMachine, cluster_of
-from shoal.runtime.elastic.stages.placement import Placement, layers_of
+from shoal.preparation.prepare import Prepared
+from shoal.processes.log_reader import Logs
 from shoal.runtime.loop.replanning import remaining
-from shoal.runtime.preparation.prepare import Prepared
-from shoal.runtime.processes.log_reader import Logs
 from shoal.runtime.worker import RunFolder
 from shoal.utils.registry import Chosen
 from shoal.utils.text import names

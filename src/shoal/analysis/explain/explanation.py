@@ -18,8 +18,8 @@ from shoal.analysis.explain.recorded import recorded, too_short
 from shoal.analysis.explain.resimulation import Replayer
 from shoal.core.world import Peer
 from shoal.errors import UserError
-from shoal.runtime.processes.log_reader import Logs
-from shoal.runtime.roster.time_breakdown import Spent
+from shoal.processes.log_reader import Logs
+from shoal.roster.time_breakdown import Spent
 from shoal.runtime.worker import RunFolder
 
 

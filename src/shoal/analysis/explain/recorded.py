@@ -12,8 +12,8 @@ from shoal.analysis.explain.epochs import Epoch, Excerpt, epochs_of, excerpt_of,
 from shoal.analysis.steps import StepTable, covered
 from shoal.core.world import Peer
 from shoal.errors import UserError
-from shoal.runtime.preparation.prepare import Prepared
-from shoal.runtime.processes.log_reader import SIMULATED, Logs
+from shoal.preparation.prepare import Prepared
+from shoal.processes.log_reader import SIMULATED, Logs
 from shoal.runtime.worker import RunFolder
 from shoal.simulation.jobs.steady_state import measured_steps
 from shoal.utils.intervals import Interval

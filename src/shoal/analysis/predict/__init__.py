@@ -1,4 +1,5 @@
-"""Predict a job's step time, communication overlap and price under each synchronisation algorithm.
+"""Predict a job's step time, communication overlap and price under each synchronisation algorithm. The formulas with
+which planners search are in `shoal.planners.costs`.
 
 `step_time` predicts one plan, `forecasts_of` compares all algorithms, and `settle` applies a policy.
 `crossover` finds the link speeds at which gossip beats all-reduce, and `advice` suggests settings for a job that

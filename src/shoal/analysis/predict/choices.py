@@ -13,7 +13,7 @@ from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.mixing.prices import GRADIENTS, Gradients
+from shoal.mixing.pricing.prices import GRADIENTS, Gradients
 from shoal.planners import planning, sync
 from shoal.simulation.jobs.steady_state import linked
 from shoal.topology import Topology

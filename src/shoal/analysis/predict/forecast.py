@@ -33,7 +33,7 @@ from shoal.core.plan import Plan, Prediction
 from shoal.core.world import Peer
 from shoal.errors import UserError
 from shoal.job import AUTO, Job
-from shoal.planners._fusion import with_measured_gain
+from shoal.planners.costs.fusion import with_measured_gain
 from shoal.simulation.jobs.steady_state import LONGEST, rhythm, rhythm_of
 from shoal.utils.progress import Tell
 from shoal.utils.text import clock

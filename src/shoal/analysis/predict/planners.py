@@ -15,7 +15,7 @@ from shoal.core.plan import Plan, Prediction
 from shoal.errors import UserError
 from shoal.job import AUTO, Job
 from shoal.planners import planning, tried
-from shoal.planners._experience import Guess, guesses
+from shoal.planners.costs.experience import Guess, guesses
 from shoal.simulation.jobs import judge
 from shoal.utils.progress import Tell
 

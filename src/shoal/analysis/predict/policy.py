@@ -1,9 +1,9 @@
 """Resolve ``mixing.policy``: choose the algorithm, codec and bucket size of each group of tensors.
 
 Candidates are simulated in timing mode, and ranked by the time that they need for the progress of one exact step. That
-is their step time, times the steps that a codec, a late sum or local steps cost (`shoal.mixing.prices`). A group pays
-for its codec in proportion to its elements. The search is made for a data-parallel job, and for the replicas that
-`shoal.planners.joint` finds for ``plan.name = "auto"``. It has three rounds:
+is their step time, times the steps that a codec, a late sum or local steps cost (`shoal.mixing.pricing.prices`). A
+group pays for its codec in proportion to its elements. The search is made for a data-parallel job, and for the replicas
+that `shoal.planners.joint` finds for ``plan.name = "auto"``. It has three rounds:
 
 1. one method for all tensors;
 2. other bucket sizes for the best methods;
@@ -32,11 +32,11 @@ from shoal.core.plan import BlockSpec, Plan
 from shoal.core.state.layout import block_bytes, join_blocks
 from shoal.job import AUTO, Job
 from shoal.job.tables import Mix
-from shoal.mixing.explanation import description, explanation
-from shoal.mixing.group_links import Group
-from shoal.mixing.job_prices import margin_of, method_steps, methods_for, steps_of
-from shoal.mixing.loss_costs import CODECS
-from shoal.mixing.prices import FACTORS, POLICY_OPTIONS, RING, Deltas, Gradients, Method
+from shoal.mixing.pricing.explanation import description, explanation
+from shoal.mixing.pricing.group_links import Group
+from shoal.mixing.pricing.job_prices import margin_of, method_steps, methods_for, steps_of
+from shoal.mixing.pricing.loss_costs import CODECS
+from shoal.mixing.pricing.prices import FACTORS, POLICY_OPTIONS, RING, Deltas, Gradients, Method
 from shoal.planners import planning, sync
 from shoal.planners._bytes import state_bytes_per_element
 from shoal.planners._whole_replicas import StepBounds, bucket_sizes

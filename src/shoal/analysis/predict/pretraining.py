@@ -27,20 +27,20 @@ from shoal.core.state import make_blocks
 from shoal.core.state.layout import plan_blocks
 from shoal.core.world import Owners, Work, World
 from shoal.data.tokens import dtype_for
+from shoal.devices import gpu
 from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.job.job import dump, from_source
-from shoal.runtime.preparation.choices.draft import Draft
-from shoal.runtime.preparation.pretraining import phases, scaling
-from shoal.runtime.preparation.pretraining.dial import LONGEST_S, Dial, Prediction, StepTime, refusal, run_seconds
-from shoal.runtime.preparation.pretraining.scaling import Recipe, Shape
-from shoal.runtime.preparation.pretraining.settings import recipe_for, stand_in
-from shoal.runtime.preparation.slots import Slot, cluster_for, on_this_machine, threads_each
+from shoal.preparation.choices.draft import Draft
+from shoal.preparation.pretraining import phases, scaling
+from shoal.preparation.pretraining.dial import LONGEST_S, Dial, Prediction, StepTime, refusal, run_seconds
+from shoal.preparation.pretraining.scaling import Recipe, Shape
+from shoal.preparation.pretraining.settings import recipe_for, stand_in
+from shoal.preparation.slots import Slot, cluster_for, on_this_machine, threads_each
 from shoal.runtime.step.setup import make_optimizer
-from shoal.runtime.worlds.process import run_process
-from shoal.utils import gpu
 from shoal.utils.files import Source
 from shoal.utils.text import count, size
+from shoal.worlds.process import run_process
 
 LARGEST_ON_CPU = 12e6
 LARGEST_ON_GPU = 124e6

@@ -18,13 +18,13 @@ from shoal.core.world import Peer
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.job.tables import Mix
-from shoal.mixing.explanation import description
-from shoal.mixing.group_links import Group, Sizes
-from shoal.mixing.job_prices import methods_for, parameter_groups, steps_of, written_method
-from shoal.mixing.loss_costs import CODECS
-from shoal.mixing.prices import POLICY_OPTIONS, Deltas, Method
+from shoal.mixing.pricing.explanation import description
+from shoal.mixing.pricing.group_links import Group, Sizes
+from shoal.mixing.pricing.job_prices import methods_for, parameter_groups, steps_of, written_method
+from shoal.mixing.pricing.loss_costs import CODECS
+from shoal.mixing.pricing.prices import POLICY_OPTIONS, Deltas, Method
 from shoal.planners import planning
-from shoal.planners._replica_links import network_of
+from shoal.planners.costs.replica_links import network_of
 from shoal.utils.progress import Tell
 
 OWN = "as written"

@@ -17,9 +17,9 @@ import numpy as np
 from shoal.cluster import Cluster
 from shoal.core.network import FluidNetwork
 from shoal.core.world import Peer
-from shoal.planners._replica_links import network_of
-from shoal.runtime.worlds.ring import chunk_nbytes
+from shoal.planners.costs.replica_links import network_of
 from shoal.simulation.virtual.ring_time import Slack, Vector, ring_alone, ring_bytes, ring_times
+from shoal.worlds.ring import chunk_nbytes
 
 
 @dataclass(slots=True)

@@ -17,30 +17,30 @@ from shoal.cluster.pass_cost import PassCost
 from shoal.core.graph.layers import repeated
 from shoal.core.streaming import has_lean_state
 from shoal.core.world import Peer
+from shoal.elastic.decision import Decision, Role, decide
+from shoal.elastic.layout import is_pooled
+from shoal.elastic.replicas.assignment import Assignment
+from shoal.elastic.replicas.bases import MOST_PARTINGS
+from shoal.elastic.replicas.member_state import MemberState
+from shoal.elastic.replicas.rules import ReplicaRules
+from shoal.elastic.reports import Compute, MemberLinks, MemberReport, Wishes
+from shoal.elastic.stages import pool_plans
+from shoal.elastic.stages.machines import PoolMachine
+from shoal.elastic.stages.messages import StageState
+from shoal.elastic.stages.rules import StageRules, placement_of
 from shoal.errors import Notice
 from shoal.job import Job
 from shoal.job.tables import Compression
-from shoal.mixing.cut_costs import cut_steps, unmeasured_codecs
-from shoal.mixing.group_links import Sizes
-from shoal.mixing.job_prices import round_byte_s, trains_all_weights
-from shoal.mixing.loss_costs import worth_range
-from shoal.mixing.prices import LINK_LOAD
-from shoal.runtime.elastic.decision import Decision, Role, decide
-from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.elastic.replicas.assignment import Assignment
-from shoal.runtime.elastic.replicas.bases import MOST_PARTINGS
-from shoal.runtime.elastic.replicas.member_state import MemberState
-from shoal.runtime.elastic.replicas.rules import ReplicaRules
-from shoal.runtime.elastic.reports import Compute, MemberLinks, MemberReport, Wishes
-from shoal.runtime.elastic.stages import pool_plans
-from shoal.runtime.elastic.stages.machines import PoolMachine
-from shoal.runtime.elastic.stages.messages import StageState
-from shoal.runtime.elastic.stages.rules import StageRules, placement_of
-from shoal.runtime.preparation.arrangement import Arrangement, Arranger, Replica, pooled_job
-from shoal.runtime.preparation.defaults import open_defaults
-from shoal.runtime.preparation.holding import FROZEN, Holder
-from shoal.runtime.preparation.resources import less_overhead
-from shoal.runtime.processes.monitors import checkpoint_bytes
+from shoal.mixing.pricing.cut_costs import cut_steps, unmeasured_codecs
+from shoal.mixing.pricing.group_links import Sizes
+from shoal.mixing.pricing.job_prices import round_byte_s, trains_all_weights
+from shoal.mixing.pricing.loss_costs import worth_range
+from shoal.mixing.pricing.prices import LINK_LOAD
+from shoal.preparation.arrangement import Arrangement, Arranger, Replica, pooled_job
+from shoal.preparation.defaults import open_defaults
+from shoal.preparation.holding import FROZEN, Holder
+from shoal.preparation.resources import less_overhead
+from shoal.processes.monitors import checkpoint_bytes
 from shoal.utils.text import plural
 
 NOTICEABLE = 1.02

@@ -24,14 +24,15 @@ from shoal.core.graph.modules.recomputing import recomputing
 from shoal.core.graph.modules.shortening import shortened
 from shoal.core.loading import LoadedJob
 from shoal.core.world import Lane, Work, World
+from shoal.devices import heap
+from shoal.devices.gpu import is_out_of_memory, synchronize
+from shoal.devices.torch_private import tree_leaves
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners._protocol import Took
 from shoal.runtime.step.compute import fetch, precision
-from shoal.runtime.worlds.process import run_process
-from shoal.utils import heap, placeholders
-from shoal.utils.gpu import is_out_of_memory, synchronize
-from shoal.utils.torch_private import tree_leaves
+from shoal.tensors import placeholders
+from shoal.worlds.process import run_process
 
 KEPT = 2
 """Blocks kept per shape. The first may need no gradient for its input, so the second represents the others."""

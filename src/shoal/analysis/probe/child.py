@@ -22,7 +22,7 @@ import sys
 from dataclasses import asdict
 from pathlib import Path
 
-from shoal.runtime.processes.child import Say, live
+from shoal.processes.child import Say, live
 from shoal.runtime.worker import Outcome, Report
 
 

@@ -13,11 +13,11 @@ from torch import nn
 from shoal.core import loading
 from shoal.core.fusion import Fusion, block_kinds, can_compile, kind_of, regions_of
 from shoal.core.world import Work, World
+from shoal.devices.gpu import synchronize
 from shoal.job import Job
-from shoal.planners._profile import FusionTiming
+from shoal.planners.costs.profile import FusionTiming
 from shoal.runtime.step.compute import fetch, precision
-from shoal.runtime.worlds.process import run_process
-from shoal.utils.gpu import synchronize
+from shoal.worlds.process import run_process
 
 MOST_GAIN = 0.9
 

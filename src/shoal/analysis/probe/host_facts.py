@@ -12,10 +12,10 @@ import torch
 
 from shoal.analysis.probe.figures import About
 from shoal.analysis.probe.places import allowed_name
+from shoal.devices import hardware
 from shoal.errors import UserError
-from shoal.runtime.worlds.process_addresses import machine_name
-from shoal.utils import devices
 from shoal.utils.cgroups import memory_bytes
+from shoal.worlds.process_addresses import machine_name
 
 LAB_HOST = "SHOAL_LAB_HOST"
 """Environment variable with this process's host name, set when one machine emulates several."""
@@ -23,7 +23,7 @@ LAB_HOST = "SHOAL_LAB_HOST"
 
 def gpus() -> int:
     """The number of GPUs that torch can use."""
-    return len(devices.gpus())
+    return len(hardware.gpus())
 
 
 def find_device(kind: str | None, number: int) -> torch.device:
@@ -32,7 +32,7 @@ def find_device(kind: str | None, number: int) -> torch.device:
     Raises:
         UserError: this machine has no such device.
     """
-    available = [gpu for gpu in devices.gpus() if kind in (None, gpu.kind)]
+    available = [gpu for gpu in hardware.gpus() if kind in (None, gpu.kind)]
     if kind == "cpu" or (kind is None and not available):
         return torch.device("cpu")
     if number >= len(available):
@@ -48,8 +48,8 @@ def about_me(device: torch.device) -> About:
     if device.type == "cpu":
         memory, below = None, float(shutil.disk_usage(Path.cwd()).free)
     else:
-        memory = devices.describe(device.type, device.index or 0).memory_bytes
-        below = 0.0 if devices.shares_host_memory(device.type) else memory_bytes()
+        memory = hardware.describe(device.type, device.index or 0).memory_bytes
+        below = 0.0 if hardware.shares_host_memory(device.type) else memory_bytes()
     return About(
         host=lab or platform.node(),
         machine=lab or machine_name(),

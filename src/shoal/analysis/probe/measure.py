@@ -12,8 +12,8 @@ from shoal.analysis.probe.figures import Settings, Survey
 from shoal.analysis.probe.protocol import Progress
 from shoal.core.world import Peer
 from shoal.errors import ShoalError
-from shoal.runtime.processes.forkserver import ForkServer
-from shoal.runtime.processes.processes import Ending, launch
+from shoal.processes.forkserver import ForkServer
+from shoal.processes.processes import Ending, launch
 from shoal.runtime.worker import Report, RunFolder
 from shoal.utils.deserialize import rebuilt
 from shoal.utils.imports import module_command

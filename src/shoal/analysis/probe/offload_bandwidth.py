@@ -14,9 +14,9 @@ import torch
 from shoal.analysis.probe.device import figure, timed
 from shoal.analysis.probe.figures import Figure, Settings
 from shoal.core.world import Work, World
+from shoal.devices.gpu import to_host
 from shoal.memory import Move
 from shoal.utils import system
-from shoal.utils.gpu import to_host
 
 SMALLEST, LARGEST, STEP = 1 << 24, 1 << 28, 4
 """Range and growth factor of the transfer size, in bytes."""

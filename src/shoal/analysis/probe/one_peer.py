@@ -16,9 +16,9 @@ from shoal.analysis.probe.ping import wall_clock
 from shoal.analysis.probe.protocol import Progress, survey
 from shoal.cluster import roofline_s
 from shoal.core.world import Peer, World
-from shoal.runtime.worlds.fast_links import Site, site_in
-from shoal.runtime.worlds.process import run_process
-from shoal.runtime.worlds.rendezvous import Coordinator, from_environment
+from shoal.worlds.fast_links import Site, site_in
+from shoal.worlds.process import run_process
+from shoal.worlds.rendezvous import Coordinator, from_environment
 
 SITE = "probe-site"
 

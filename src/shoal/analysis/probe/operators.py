@@ -23,9 +23,9 @@ from shoal.core.durations import KNOWN, Curve, Example, Point, Sizes, fit
 from shoal.core.durations.curve import Call, expected_s
 from shoal.core.durations.sizes import spread
 from shoal.core.world import Work, World
-from shoal.runtime.worlds.process import run_process
-from shoal.utils.gpu import autocast, has_streams, synchronize, timing_events
+from shoal.devices.gpu import autocast, has_streams, synchronize, timing_events
 from shoal.utils.progress import Tell
+from shoal.worlds.process import run_process
 
 POINTS = 40
 """Sizes timed per operator."""

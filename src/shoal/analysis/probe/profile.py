@@ -28,15 +28,15 @@ from shoal.core.graph.choice import Graph
 from shoal.core.graph.operators.capture import Captured
 from shoal.core.graph.operators.program import Pass, Program
 from shoal.core.world import Work, World
+from shoal.devices.gpu import is_out_of_memory, precision_on, seed_generators, synchronize
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.planners._profile import Profile, Timing, read, shapes_of
+from shoal.planners.costs.profile import Profile, Timing, read, shapes_of
 from shoal.runtime.step.compute import fetch, precision
-from shoal.runtime.worlds.process import run_process
+from shoal.tensors.placeholders import values as values_of
 from shoal.utils.files import write_whole
-from shoal.utils.gpu import is_out_of_memory, precision_on, seed_generators, synchronize
-from shoal.utils.placeholders import values as values_of
 from shoal.utils.progress import Tell
+from shoal.worlds.process import run_process
 
 SECONDS = 120.0
 """Time budget for all layers. Every layer runs at least twice: a warm-up and a timed run."""

@@ -18,10 +18,10 @@ from shoal.core.graph.opgraph import Passes
 from shoal.core.plan import Costs, Plan, Prediction, Segment
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.planners._durations import measured_on
+from shoal.planners.costs.durations import measured_on
 from shoal.planners.sync import traits_of
-from shoal.runtime.preparation.resources import has_tight_heap
-from shoal.runtime.preparation.slots import on_this_machine, with_threads
+from shoal.preparation.resources import has_tight_heap
+from shoal.preparation.slots import on_this_machine, with_threads
 from shoal.utils import cgroups
 
 SHORTEST_S, LONGEST_S = 0.02, 60.0

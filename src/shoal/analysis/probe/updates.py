@@ -10,10 +10,10 @@ from torch import nn
 
 from shoal.core.state import make_blocks, plan_blocks
 from shoal.core.world import Owners, Work, World
+from shoal.devices.gpu import synchronize
 from shoal.job import Job
 from shoal.runtime.step.setup import make_optimizer
-from shoal.runtime.worlds.process import run_process
-from shoal.utils.gpu import synchronize
+from shoal.worlds.process import run_process
 
 ELEMENTS = 1 << 23
 """With its gradient and optimizer state, a bucket of this size exceeds a processor's caches."""

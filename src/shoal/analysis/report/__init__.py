@@ -1,4 +1,5 @@
-"""What a user sees of a run: live progress, metrics, the final summary and the timeline."""
+"""What a user sees of a run: live progress, metrics, the final summary and the timeline. Finding the causes of a slow
+run belongs to `shoal.analysis.explain`."""
 
 from shoal.analysis.report.metrics import Metrics
 from shoal.analysis.report.progress import Display, Live, Progress, display

@@ -11,9 +11,9 @@ from shoal.analysis.report.speed_up import range_text
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.job import Job
-from shoal.mixing.explanation import description
-from shoal.mixing.job_prices import steps_of
-from shoal.mixing.loss_costs import worth_range
+from shoal.mixing.pricing.explanation import description
+from shoal.mixing.pricing.job_prices import steps_of
+from shoal.mixing.pricing.loss_costs import worth_range
 from shoal.planners.joint import Comparison
 from shoal.utils import text
 from shoal.utils.units import show_bandwidth

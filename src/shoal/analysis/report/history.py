@@ -11,9 +11,9 @@ from typing import Any, cast, get_args
 from shoal.analysis.report.journal import SUMMARY, journal_path, reconstructed
 from shoal.analysis.report.metrics import Reported
 from shoal.analysis.report.progress import Progress
+from shoal.processes.log_reader import Tail
+from shoal.processes.logs import SESSION
 from shoal.runtime.loop.reporting import Kind
-from shoal.runtime.processes.log_reader import Tail
-from shoal.runtime.processes.logs import SESSION
 from shoal.runtime.worker import Report, RunFolder
 
 KINDS = frozenset(get_args(Kind))

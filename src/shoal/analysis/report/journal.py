@@ -15,9 +15,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from shoal.runtime.processes.log_reader import Tail
-from shoal.runtime.processes.logs import SESSION, objects
-from shoal.runtime.roster.active_runs import is_going_on
+from shoal.processes.log_reader import Tail
+from shoal.processes.logs import SESSION, objects
+from shoal.roster.active_runs import is_going_on
 from shoal.runtime.worker import Report, RunFolder
 from shoal.utils.files import write_whole
 from shoal.utils.text import to_json

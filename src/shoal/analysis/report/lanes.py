@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from shoal.analysis.steps import StepTable, covered
-from shoal.runtime.members.time_accounting import BACKGROUND, COMPUTING
-from shoal.runtime.processes.log_reader import Logs
+from shoal.club.time_accounting import BACKGROUND, COMPUTING
+from shoal.processes.log_reader import Logs
 from shoal.utils.intervals import Interval, common, union, within
 from shoal.utils.text import plural
 from shoal.utils.trace import Span

@@ -20,7 +20,7 @@ from shoal.analysis.report.metrics import Reported, reported
 from shoal.analysis.report.summary import PACE_DEBT_LIMIT
 from shoal.analysis.steps import WARMUP, StepTable
 from shoal.errors import UserError
-from shoal.runtime.processes.log_reader import SIMULATED, UNKNOWN, Logs
+from shoal.processes.log_reader import SIMULATED, UNKNOWN, Logs
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from shoal.core.plan import Plan
-from shoal.runtime.preparation.prepare import Prepared
+from shoal.preparation.prepare import Prepared
 from shoal.runtime.worker import RunFolder
 from shoal.utils.text import size
 from shoal.utils.trace import Event

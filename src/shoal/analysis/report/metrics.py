@@ -10,7 +10,7 @@ from typing import Any, Self
 
 from shoal.analysis.report.journal import CLOSED, Journal
 from shoal.errors import UserError
-from shoal.runtime.processes.logs import objects
+from shoal.processes.logs import objects
 from shoal.runtime.worker import Report, RunFolder
 from shoal.utils.files import LogFile, write_whole
 from shoal.utils.installation import install_command

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from shoal.analysis.explain.change import has_stages
 from shoal.analysis.report.planning import stages_held
 from shoal.core.plan import Plan
-from shoal.runtime.elastic.stages.placement import layers_of
+from shoal.elastic.stages.placement import layers_of
 from shoal.utils.text import Table, plural
 
 WHOLE = "the whole model"

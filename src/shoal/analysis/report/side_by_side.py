@@ -10,7 +10,7 @@ from typing import Any
 from shoal.analysis.report.compare import Comparison, Figures, Row, Worker
 from shoal.analysis.report.measured import Measured
 from shoal.analysis.steps import WARMUP
-from shoal.runtime.processes.log_reader import UNKNOWN
+from shoal.processes.log_reader import UNKNOWN
 from shoal.utils.console import Console
 from shoal.utils.text import Table, clock, plural
 from shoal.utils.units import show_bytes, show_share

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any
 
-from shoal.mixing.loss_costs import worth_range
+from shoal.mixing.pricing.loss_costs import worth_range
 
 
 @dataclass(slots=True)

@@ -22,8 +22,8 @@ from shoal.analysis.report.task_metrics import metrics_in, metrics_text, rate_te
 from shoal.core.state import checkpoint as checkpoints
 from shoal.core.tasks import described_task
 from shoal.data.accounting import Accounting
+from shoal.processes.messages import Failure
 from shoal.runtime.loop.reporting import except_for
-from shoal.runtime.processes.messages import Failure
 from shoal.runtime.worker import Outcome, RunFolder
 from shoal.utils.files import write_whole
 from shoal.utils.system import quoted

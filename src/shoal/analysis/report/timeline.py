@@ -12,7 +12,7 @@ from typing import Any
 from shoal import cluster as clusters
 from shoal.analysis.explain.clocks import Clock, clocks, on_one_clock
 from shoal.errors import UserError
-from shoal.runtime.processes.logs import last_session, read_events, read_spans
+from shoal.processes.logs import last_session, read_events, read_spans
 from shoal.runtime.worker import RunFolder
 from shoal.utils.files import write_whole
 from shoal.utils.text import clock, to_json

@@ -9,9 +9,9 @@ from shoal.analysis.predict.worth import Member, Worth
 from shoal.analysis.report.speed_up import range_text, unmeasured_text
 from shoal.cluster.cards import LAUNCH_S, MOST_CARDS
 from shoal.cluster.cluster import OTHER_BELOW
-from shoal.mixing.loss_costs import price_range, worth_range
-from shoal.runtime.elastic.decision import Role
-from shoal.runtime.preparation.holding import QUANTISED
+from shoal.elastic.decision import Role
+from shoal.mixing.pricing.loss_costs import price_range, worth_range
+from shoal.preparation.holding import QUANTISED
 from shoal.utils.text import clock, clock_or_days, plural, size
 
 CAVEAT = "predicted from published card speeds, not measured; without downloads, joins and evaluations"

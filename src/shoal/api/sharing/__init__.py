@@ -1,1 +1,1 @@
-"""The script's side of `shoal.share`. A launcher in a child process is the member; see `shoal.runtime.scripts`."""
+"""The script's side of `shoal.share`. The worker's side, in a child process, is `shoal.shared_scripts`."""

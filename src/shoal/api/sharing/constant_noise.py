@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal.utils.torch_private import DispatchMode, schema_of
+from shoal.devices.torch_private import DispatchMode, schema_of
 
 DROPOUT_ARGUMENTS = ("dropout_p", "dropout")
 """Those of the fused kernels of attention and of recurrent layers."""

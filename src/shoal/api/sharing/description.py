@@ -1,4 +1,4 @@
-"""Describes a script by its effective values, as `shoal.runtime.scripts.terms` compares them.
+"""Describes a script by its effective values, as `shoal.shared_scripts.terms` compares them.
 
 Devices, micro-batches, precisions, versions and folders are left out, since members may differ in them.
 """
@@ -22,7 +22,7 @@ from shoal.api.sharing.isolation import preserved
 from shoal.api.sharing.rows import Rows
 from shoal.api.sharing.weights import TrainableWeights
 from shoal.errors import UserError
-from shoal.runtime.scripts.terms import BASE_MODEL, DATA_NUMBERS, DIGEST, Terms
+from shoal.shared_scripts.terms import BASE_MODEL, DATA_NUMBERS, DIGEST, Terms
 from shoal.utils.randomness import own_randomness
 
 ADAPTER_SETTINGS = {

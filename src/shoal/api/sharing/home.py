@@ -11,8 +11,8 @@ from itertools import count
 from pathlib import Path
 
 from shoal.errors import UserError
-from shoal.runtime.roster.active_runs import active_run, going, state_folder
-from shoal.runtime.scripts.terms import agree
+from shoal.roster.active_runs import active_run, going, state_folder
+from shoal.shared_scripts.terms import agree
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils import system
 

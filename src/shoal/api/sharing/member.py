@@ -24,9 +24,9 @@ from shoal.api.sharing.notes import say
 from shoal.api.sharing.weights import TrainableWeights
 from shoal.errors import ShoalError
 from shoal.launcher.spec import Elastic, JobSource, JoinSource, LaunchSpec, ResourceOptions
-from shoal.runtime.scripts import channel, jobs, terms
-from shoal.runtime.scripts.channel import ChannelFolder
-from shoal.runtime.scripts.messages import Answer, Greeting, Order
+from shoal.shared_scripts import channel, jobs, terms
+from shoal.shared_scripts.channel import ChannelFolder
+from shoal.shared_scripts.messages import Answer, Greeting, Order
 from shoal.utils import toml
 from shoal.utils.files import write_whole
 
@@ -182,8 +182,8 @@ class LauncherProcess:
 
     def result(self) -> tuple[int, Tensor] | None:
         """The steps and the weights of the run's last checkpoint, once it `has_ended`; None if it has none."""
-        from shoal.runtime.export.export import export, newest
-        from shoal.runtime.preparation.prepare import read
+        from shoal.export.export import export, newest
+        from shoal.preparation.prepare import read
         from shoal.runtime.worker import RunFolder
 
         if self._session.folder is None:
@@ -198,7 +198,7 @@ class LauncherProcess:
 
     def end_run(self) -> None:
         """Ask all members to stop after their current step."""
-        from shoal.runtime.roster.credentials import NetworkFolder
+        from shoal.roster.credentials import NetworkFolder
 
         if self._session.folder is not None:
             NetworkFolder(self._session.folder).request_ending()

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from shoal.api.sharing.weights import TrainableWeights
 from shoal.data.leases import part_of
-from shoal.runtime.scripts.messages import Answer, Greeting, Order, Vectors
+from shoal.shared_scripts.messages import Answer, Greeting, Order, Vectors
 
 COPY_SHARE = 0.01
 LONGEST_PAUSE_S = 300.0

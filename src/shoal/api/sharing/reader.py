@@ -14,9 +14,9 @@ from torch.utils.data import DataLoader
 
 from shoal.api.sharing.isolation import preserved
 from shoal.api.sharing.rows import MicroBatches, Rows
+from shoal.devices.torch_private import tree_map_only
 from shoal.errors import UserError
 from shoal.utils.randomness import own_randomness
-from shoal.utils.torch_private import tree_map_only
 
 LOADER_OPTIONS = (
     "collate_fn",

@@ -7,7 +7,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from shoal.api.sharing.description import plain
-from shoal.runtime.scripts.terms import GPUS, Terms
+from shoal.shared_scripts.terms import GPUS, Terms
 
 MACHINE = (
     "use_cpu use_mps_device use_ipex no_cuda local_rank bf16* fp16* tf32 half_precision_backend torch* *liger* "

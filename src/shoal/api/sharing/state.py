@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from shoal.api.sharing.reports import Report, Summary
 from shoal.api.sharing.weights import TrainableWeights, named_parameters, sample
-from shoal.runtime.scripts.terms import are_close
+from shoal.shared_scripts.terms import are_close
 
 MOST_BYTES = 3_500_000
 """The most that a report holds in tensors. A home's uplink sends it in under two seconds."""

@@ -14,9 +14,9 @@ from shoal.api.sharing.notes import say
 from shoal.api.sharing.orders import OrderFollower
 from shoal.api.sharing.weights import TrainableWeights
 from shoal.errors import ShoalError
-from shoal.runtime.scripts.channel import KEPT_STEPS
-from shoal.runtime.scripts.messages import Order
-from shoal.runtime.scripts.terms import Terms
+from shoal.shared_scripts.channel import KEPT_STEPS
+from shoal.shared_scripts.messages import Order
+from shoal.shared_scripts.terms import Terms
 
 REPORTS_S = 10.0
 REPORTS_STEPS = 3

@@ -25,7 +25,7 @@ from shoal.api.sharing.rows import Division, Rows
 from shoal.api.sharing.settings import trainer_terms
 from shoal.api.sharing.training import Lease, SharedTraining
 from shoal.errors import UserError
-from shoal.utils import transformers_private
+from shoal.hub import transformers_private
 
 GENERATING = ("GRPOTrainer", "RLOOTrainer", "PPOTrainer", "OnlineDPOTrainer")
 GENERATED_LENGTHS = ("max_new_tokens", "max_completion_length")

@@ -19,9 +19,9 @@ from shoal.api.sharing.state import OtherState
 from shoal.api.sharing.steps import SharedSteps
 from shoal.api.sharing.weights import TrainableWeights
 from shoal.errors import UserError
-from shoal.mixing.group_rule import is_adaptive_optimizer
-from shoal.runtime.scripts.messages import Order
-from shoal.runtime.scripts.terms import MICRO_BATCH, TOTAL_BATCH, Terms
+from shoal.mixing.deltas.group_rule import is_adaptive_optimizer
+from shoal.shared_scripts.messages import Order
+from shoal.shared_scripts.terms import MICRO_BATCH, TOTAL_BATCH, Terms
 from shoal.utils.text import plural
 
 WARM_UP_STEPS = 4

@@ -1,4 +1,5 @@
-"""Checks of a Hugging Face architecture before it trains, on a miniature of it (`shoal.models.miniature`).
+"""Checks of a Hugging Face architecture before it trains, on a miniature of it (`shoal.models.miniature`). A model from
+the user's own factory is checked in `shoal.core.own_models`.
 
 `trials` runs the experiments, `verdicts` caches their results, and `settings` changes or refuses the job accordingly.
 `machines` compares a GPU with the CPU, and one release of torch with another.

@@ -13,14 +13,14 @@ from shoal.core.checks.settings import is_checked
 from shoal.core.checks.trials import Result, Trials, architecture, distance_between
 from shoal.core.checks.verdicts import isolated
 from shoal.core.tasks import load_task
+from shoal.devices import kernels
+from shoal.devices.gpu import AUTOCAST, is_out_of_memory
 from shoal.job import Job
 from shoal.models import hugging_face, miniature
-from shoal.models.compact import Kind
+from shoal.models.frozen.compact import Kind
+from shoal.models.frozen.stored import small_gpu_tiles
 from shoal.models.gpt import GPT
 from shoal.models.losses import logits_of
-from shoal.models.stored import small_gpu_tiles
-from shoal.utils import kernels
-from shoal.utils.gpu import AUTOCAST, is_out_of_memory
 
 LEAST_TOLERANCE = 5e-3
 """It allows for TF32, which has the mantissa of float16."""

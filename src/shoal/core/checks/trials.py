@@ -16,16 +16,18 @@ from shoal.core.graph.loss import Loss
 from shoal.core.graph.modules.eager import Runner
 from shoal.core.graph.modules.recomputing import recomputing
 from shoal.core.tasks import load_task
+from shoal.devices.gpu import autocast
 from shoal.errors import UserError
 from shoal.job import Job, published
-from shoal.models import heads, hugging_face, lean, lora, miniature, prefix_tree
-from shoal.models.compact import Kind, compact
-from shoal.models.lora_targets import Targets, matches
+from shoal.models import heads, hugging_face, lean, miniature
+from shoal.models.adapters import lora
+from shoal.models.adapters.lora_targets import Targets, matches
+from shoal.models.frozen.compact import Kind, compact
+from shoal.models.generation import prefix_tree
 from shoal.models.losses import IGNORE, logits_of, next_token
 from shoal.models.miniature import TOKENS, NoMiniature, describe
-from shoal.utils.copies import deep_copy
-from shoal.utils.gpu import autocast
-from shoal.utils.tensors import is_base_weight, mark_base_weight
+from shoal.tensors.copies import deep_copy
+from shoal.tensors.storage import is_base_weight, mark_base_weight
 
 Execution = Literal["modules", "graph"]
 Result = tuple[Tensor, Tensor]

@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from shoal.core.compiling.check import Call, Precision, difference
 from shoal.core.fusion import kind_of
 from shoal.core.graph.modules.recomputing import wrapping
-from shoal.utils.gpu import generators_restored, is_out_of_memory, release_cache
-from shoal.utils.kernels import suits_compiled_code
-from shoal.utils.torch_private import has_hooks
+from shoal.devices.gpu import generators_restored, is_out_of_memory, release_cache
+from shoal.devices.kernels import suits_compiled_code
+from shoal.devices.torch_private import has_hooks
 
 UNCOMPILED = "the model's blocks run uncompiled: "
 _INDUCTOR_OPTIONS = {"fallback_random": True, "compile_threads": 1}

@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.utils.copies import deep_copy
-from shoal.utils.gpu import seed_generators
-from shoal.utils.torch_private import mark_dynamic_batch, storage_id, tree_leaves
+from shoal.devices.gpu import seed_generators
+from shoal.devices.torch_private import mark_dynamic_batch, storage_id, tree_leaves
+from shoal.tensors.copies import deep_copy
 
 TOLERANCE = 5e-3
 """Of the relative error. It allows for TF32."""

@@ -12,8 +12,8 @@ from shoal.core.plan import Plan
 from shoal.core.streaming import streams_weights
 from shoal.core.world import Peer
 from shoal.data.packing import dynamically_packed
+from shoal.devices import hardware, kernels
 from shoal.job import AUTO, Job
-from shoal.utils import devices, kernels
 
 EXPECTED_GAIN = 0.2
 """The share of a GPU's time that compiling is assumed to save. It has not been measured."""
@@ -28,7 +28,7 @@ def is_wanted(job: Job, plan: Plan, device: torch.device, *, is_elastic: bool) -
         return job.plan.compile == "always"
     if not kernels.gains_from_compiling(device) or (is_elastic and plan.pipelined):
         return False
-    card = find_card(devices.describe(device.type, device.index or 0).model)
+    card = find_card(hardware.describe(device.type, device.index or 0).model)
     flops = (plan.costs.forward_flops + plan.costs.backward_flops) * job.batch.size * job.run.steps
     seconds = flops / len(plan.peers) / (GPU_FLOPS if card is None else card.flops)
     return EXPECTED_GAIN * seconds > job.plan.fuse_time

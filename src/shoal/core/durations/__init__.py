@@ -1,4 +1,5 @@
-"""An operator-level performance model: one small regressor per operator, fitted to a short profile over shapes.
+"""An operator-level performance model: one small regressor per operator, fitted to a short profile over shapes. Taking
+the timings belongs to `shoal.analysis.probe`.
 
 `KNOWN` lists the profiled operators. `fit` turns timed `Point`s into a `Curve`, which predicts the seconds of a call
 from its `Sizes`, within the measured range. `seconds_of` sums the predictions for a layer.

@@ -1,4 +1,5 @@
-"""A model and its loss as a graph that planners cut, and the code that runs a part of it.
+"""A model and its loss as a graph that planners cut, and the code that runs a part of it. Choosing the cuts belongs to
+`shoal.planners`.
 
 `OpGraph` is data: operators in topological order with their costs, grouped into the `Layer`s between which a planner
 may cut. There are two kinds (`choice` picks one):

@@ -25,10 +25,10 @@ from shoal.core.graph.modules.boundaries import restored
 from shoal.core.graph.modules.deep import traced_quickly
 from shoal.core.graph.modules.module_graph import ModuleGraph, module_graph
 from shoal.core.graph.operators.capture import Captured, capture
+from shoal.devices.torch_private import NormBase, custom_function_of, own_buffers
 from shoal.errors import Notice, UserError
 from shoal.models.losses import ReferenceLoss
 from shoal.utils.randomness import other_generator_states
-from shoal.utils.torch_private import NormBase, custom_function_of, own_buffers
 
 Graph = Captured | ModuleGraph
 Preference = Literal["modules", "any", "operators", "only modules", "only operators"]

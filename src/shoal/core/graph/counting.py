@@ -12,8 +12,8 @@ from torch.utils.flop_counter import flop_registry, sdpa_backward_flop_count, sd
 
 from shoal.core.graph import fake_results
 from shoal.core.graph.fake_tensors import TooLarge
-from shoal.utils.placeholders import multiplicity
-from shoal.utils.torch_private import CPU_ATTENTION, CPU_ATTENTION_BACKWARD, UNSAFE_VIEW, DispatchMode, is_plain_fake
+from shoal.devices.torch_private import CPU_ATTENTION, CPU_ATTENTION_BACKWARD, UNSAFE_VIEW, DispatchMode, is_plain_fake
+from shoal.tensors.placeholders import multiplicity
 
 DEVICE = torch.ops.prim.device.default
 

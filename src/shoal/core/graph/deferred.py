@@ -16,7 +16,7 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from shoal.utils.torch_private import saved_tensor_hooks
+from shoal.devices.torch_private import saved_tensor_hooks
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from shoal.utils.torch_private import fake_beside, is_plain_fake, storage_id
+from shoal.devices.torch_private import fake_beside, is_plain_fake, storage_id
 
 PLAIN = (int, float, bool, str, type(None), torch.dtype, torch.device, torch.layout, torch.memory_format)
 """The types of arguments that are their own key."""

@@ -17,8 +17,7 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 
-from shoal.utils import placeholders
-from shoal.utils.torch_private import (
+from shoal.devices.torch_private import (
     FakeTensorMode,
     converting_in_place,
     is_fake,
@@ -26,6 +25,7 @@ from shoal.utils.torch_private import (
     new_fake_mode,
     own_buffers,
 )
+from shoal.tensors import placeholders
 
 LARGE_BYTES = 64 * 2**20
 """Bytes of parameters above which a model is large."""

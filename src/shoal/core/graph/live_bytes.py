@@ -11,7 +11,7 @@ from itertools import count
 import torch
 from torch import Tensor, nn
 
-from shoal.utils.torch_private import storage_id
+from shoal.devices.torch_private import storage_id
 
 
 @dataclass(slots=True)

@@ -1,4 +1,5 @@
-"""Network models for the simulator: pure state machines on the caller's clock that say how long transfers take.
+"""Network models for the simulator: pure state machines on the caller's clock that say how long transfers take. Real
+connections are in `shoal.transport`.
 
 * `FluidNetwork` shares links and hosts' uplinks and downlinks max-min fairly. It has no message order, slow start or
   packet loss, which suits data parallelism and messages that last much longer than a round trip.

@@ -20,9 +20,9 @@ from shoal.core import loading
 from shoal.core.assembly import LoadedJob
 from shoal.core.own_models.stand_ins import batch_specs, is_own, made_up_batch, stand_in, trial, uniform
 from shoal.core.plan import ReferencePass, TensorSpec
+from shoal.devices.torch_private import tree_leaves
 from shoal.job import Job
 from shoal.utils.randomness import own_randomness
-from shoal.utils.torch_private import tree_leaves
 
 TOLERANCE = 1e-3
 """Relative difference that always counts as rounding."""

@@ -21,10 +21,10 @@ from shoal.core.assembly import LoadedJob
 from shoal.core.graph.modules.recomputing import own_statistics
 from shoal.core.loading import sample_batch
 from shoal.core.plan import TensorSpec
+from shoal.devices.torch_private import is_compiler_imported
 from shoal.job import Job
-from shoal.utils.copies import deep_copy
+from shoal.tensors.copies import deep_copy
 from shoal.utils.randomness import own_randomness
-from shoal.utils.torch_private import is_compiler_imported
 
 TOKENS = 32
 """Texts are cut to this length."""

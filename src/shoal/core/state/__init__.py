@@ -1,4 +1,5 @@
-"""A worker's training state: parameter buckets with their gradients and optimizers, clipping, and checkpoints."""
+"""A worker's training state: parameter buckets with their gradients and optimizers, clipping, and checkpoints. When
+buckets are stepped and averaged is decided in `shoal.mixing`."""
 
 from shoal.core.state.block import Block
 from shoal.core.state.construction import make_blocks

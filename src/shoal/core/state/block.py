@@ -28,10 +28,10 @@ from shoal.core.state.loss_scale import LossScale
 from shoal.core.state.matrices import as_matrix
 from shoal.core.state.storage import Home, LeanHome, Vectors, home_of
 from shoal.core.world import Key, Owners, Peer
+from shoal.devices.gpu import device_for, norm_in_float64
+from shoal.devices.torch_private import tensor_version
 from shoal.errors import Race, UserError
-from shoal.utils.gpu import device_for, norm_in_float64
-from shoal.utils.tensors import held
-from shoal.utils.torch_private import tensor_version
+from shoal.tensors.storage import held
 
 UPDATE_BYTES_PER_ELEMENT = 32.0
 """Memory traffic of an Adam-like update in float32: it reads four vectors and writes four."""

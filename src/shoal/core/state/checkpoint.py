@@ -31,9 +31,9 @@ from shoal.core.world import Peer
 from shoal.errors import UserError
 from shoal.job import migrations
 from shoal.models import weight_files
+from shoal.tensors.storage import plain
 from shoal.utils.files import write_whole, writing
 from shoal.utils.system import rename, sync
-from shoal.utils.tensors import plain
 
 FORMAT = 1
 MANIFEST = "manifest.json"

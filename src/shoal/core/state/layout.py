@@ -20,7 +20,7 @@ from torch.nn.parameter import is_lazy
 
 from shoal.core.plan import BlockSpec, ParamSlice
 from shoal.errors import UserError
-from shoal.utils.tensors import held, is_dense, is_shard
+from shoal.tensors.storage import held, is_dense, is_shard
 
 ALIGNMENT_BYTES = 64
 FORWARD_SHARE = 1 / 3

@@ -23,8 +23,8 @@ from shoal.core.world import Peer
 from shoal.errors import UserError
 from shoal.models import weight_files
 from shoal.models.weight_files import Stored
-from shoal.utils import placeholders, slices
-from shoal.utils.tensors import Role, role_of
+from shoal.tensors import placeholders, slices
+from shoal.tensors.storage import Role, role_of
 
 OWN_MOMENTS = ("mixing.adam.m", "mixing.adam.v")
 """The optimizer state of an algorithm that implements AdamW itself. A frozen variance could not be learned again."""

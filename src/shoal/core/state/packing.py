@@ -21,8 +21,8 @@ from torch import Tensor
 
 from shoal.core.state.local_optimizer import Value
 from shoal.models.weight_files import Stored
+from shoal.tensors.storage import byte_view, plain
 from shoal.utils import system
-from shoal.utils.tensors import byte_view, plain
 
 ALIGNMENT = 16
 MEMORY_BYTES = 8 << 20

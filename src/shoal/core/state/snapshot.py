@@ -16,9 +16,9 @@ from shoal.core.state.block import Block
 from shoal.core.state.checkpoint import Scalar
 from shoal.core.state.layout import slice_key
 from shoal.core.state.local_optimizer import Value
+from shoal.devices.torch_private import non_persistent_buffers, own_buffers
 from shoal.errors import UserError
-from shoal.utils.tensors import fill, is_base_weight, is_dense
-from shoal.utils.torch_private import non_persistent_buffers, own_buffers
+from shoal.tensors.storage import fill, is_base_weight, is_dense
 
 MODEL = "model"
 

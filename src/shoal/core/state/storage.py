@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.memory import MOMENTUM_DTYPE, Gradients, LeanKeeper, Place
-from shoal.utils.tensors import held, is_shard, replaced_data
+from shoal.tensors.storage import held, is_shard, replaced_data
 
 State = Callable[[], Sequence[Tensor]]
 """Returns the vectors of an optimizer's state."""

@@ -15,10 +15,10 @@ from shoal.core.state import snapshot
 from shoal.core.state.block import Block
 from shoal.core.state.layout import slice_key
 from shoal.core.state.local_optimizer import Value
+from shoal.devices.gpu import device_for
+from shoal.devices.torch_private import own_buffers
 from shoal.errors import UserError
-from shoal.utils.gpu import device_for
-from shoal.utils.tensors import Role, fill, is_dense, role_of
-from shoal.utils.torch_private import own_buffers
+from shoal.tensors.storage import Role, fill, is_dense, role_of
 
 OPTIMIZER = "optimizer."
 MOMENTS = tuple(f"{OPTIMIZER}{name}/" for name in ("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer"))

@@ -1,4 +1,5 @@
-"""Chat templates: a conversation as text and as token ids, with the assistant's turns marked as learned."""
+"""Chat templates: a conversation as text and as token ids, with the assistant's turns marked as learned. Finding the
+conversation in a record belongs to `shoal.data.records`."""
 
 from __future__ import annotations
 

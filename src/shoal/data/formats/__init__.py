@@ -1,4 +1,4 @@
-"""Readers of record files, selected by file extension.
+"""Readers of record files, selected by file extension. What a record's fields mean is decided in `shoal.data.records`.
 
 A reader takes a document and streams its records, so files may be of any size.
 It gives an `UndecodableError` in place of a record that is not text in the file's encoding. Other invalid input raises

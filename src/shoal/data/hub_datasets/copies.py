@@ -24,7 +24,7 @@ from shoal.data.hub_datasets.names import DatasetName, PinnedDataset, file_name,
 from shoal.data.hub_datasets.source import Columns, DatasetSource, Unreachable
 from shoal.data.splits import SPLIT_NAMES
 from shoal.errors import Notice, UserError
-from shoal.utils import hub_requests
+from shoal.hub import hub_requests
 from shoal.utils.files import write_whole
 from shoal.utils.text import printable
 

@@ -13,7 +13,8 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator
 from shoal.data.hub_datasets.names import DatasetName
 from shoal.data.hub_datasets.source import DatasetSource, Outage
 from shoal.errors import UserError
-from shoal.utils import cancellation, hub, hub_requests
+from shoal.hub import hub_requests, repositories
+from shoal.utils import cancellation
 
 KEY = "data.files"
 REQUEST_BYTES = 1 << 23
@@ -68,22 +69,22 @@ class RemoteFile(BaseModel, frozen=True):
             request = partial(self._beginning_of, start + len(content), stop)
             try:
                 content += cancellation.detached(partial(hub_requests.retried, request))
-            except hub.Unavailable as error:
+            except repositories.Unavailable as error:
                 raise self._failure(error) from None
         return bytes(content[: max(0, stop - start)])
 
     def _beginning_of(self, start: int, stop: int) -> bytearray:
         """As much of the range as one answer brings. Raises `hub.Unavailable` if that is nothing."""
-        chunks = hub.read_range(
+        chunks = repositories.read_range(
             self.repository, self.commit, self.path, start, stop, _CHUNK, repo_type="dataset", retries=_RETRIES
         )
         content = bytearray(next(chunks))
-        with suppress(hub.Unavailable):
+        with suppress(repositories.Unavailable):
             for chunk in cancellation.checked(chunks):
                 content += chunk
         return content
 
-    def _failure(self, error: hub.Unavailable) -> UserError:
+    def _failure(self, error: repositories.Unavailable) -> UserError:
         cause = error.__cause__ or error
         text = f"{self.repository}@{self.commit}"
         name = DatasetName(text=text, repository=self.repository, revision=self.commit, words=(), rows=None)

@@ -21,8 +21,9 @@ from typing import Any, TypedDict
 from shoal.data import conversion, tables
 from shoal.data.hub_datasets.names import DatasetName, PinnedDataset
 from shoal.errors import UserError
-from shoal.utils import cancellation, hub_requests, progress
-from shoal.utils.hub_requests import TOKEN_HINT, is_caused_by, summary
+from shoal.hub import hub_requests
+from shoal.hub.hub_requests import TOKEN_HINT, is_caused_by, summary
+from shoal.utils import cancellation, progress
 from shoal.utils.installation import install_command
 
 ANSWER_S = 10.0

@@ -1,4 +1,5 @@
-"""Records: streaming them from files, finding the sample in each, and the corpus of a causal language model.
+"""Records: streaming them from files, finding the sample in each, and the corpus of a causal language model. Parsing
+each file format belongs to `shoal.data.formats`.
 
 Another task's corpus is built from the same parts::
 

@@ -1,4 +1,5 @@
-"""A corpus as a list of shards, which are tokenised when they are needed, and cached and sent singly.
+"""A corpus as a list of shards, which are tokenised when they are needed, and cached and sent singly. Sending shards
+between members belongs to `shoal.elastic.shards`.
 
 `readers` list the parts of the inputs. A `survey` reads them once and groups them into shards. With a tokenizer,
 `indexing` turns it into an `Index`, which fixes the blocks and the order of the samples. A `Store` holds the tokens.

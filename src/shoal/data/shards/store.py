@@ -27,7 +27,8 @@ from shoal.data.shards.room import Room
 from shoal.data.shards.tokenising import tokens_of
 from shoal.data.tokenizer import Tokenizer
 from shoal.errors import UserError
-from shoal.utils import cache, cancellation, cgroups, pieces, progress
+from shoal.hub import pieces
+from shoal.utils import cache, cancellation, cgroups, progress
 from shoal.utils.files import duplicate, writing
 from shoal.utils.system import locked
 

@@ -1,1 +1,4 @@
-"""``shoal serve``: a run's model behind the OpenAI API. Only `server` needs the extra ``serve``."""
+"""``shoal serve``: a run's model behind the OpenAI API. Loading the model belongs to `shoal.inference`.
+
+Only `server` needs the extra ``serve``.
+"""

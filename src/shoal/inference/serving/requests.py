@@ -27,7 +27,7 @@ from shoal.inference.serving.parameters import (
     read_parameters,
 )
 from shoal.inference.serving.schemas import check_schema
-from shoal.models.decoding import Prompt
+from shoal.models.generation.decoding import Prompt
 
 LOWEST_TEMPERATURE = 1e-4
 """A lower one takes the most likely token, since dividing by it could overflow."""

@@ -13,7 +13,7 @@ from shoal.data.chat.replies import ParsedReply
 from shoal.data.chat.tool_calls import ToolCall
 from shoal.data.turns import ASSISTANT
 from shoal.inference.serving.requests import CompletionRequest
-from shoal.models.decoding import Prompt
+from shoal.models.generation.decoding import Prompt
 from shoal.runtime.loop.chat_session import Reply
 
 _CALL_ID_LENGTH = 9

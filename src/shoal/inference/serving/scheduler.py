@@ -10,9 +10,9 @@ from dataclasses import dataclass, field, replace
 
 from shoal.errors import LACKS_MEMBERS, ShoalError
 from shoal.inference.serving.parameters import Refusal
-from shoal.models.decoding import Prompt
+from shoal.models.generation.decoding import Prompt
+from shoal.processes.answerer import Answerer, Replies
 from shoal.runtime.loop.chat_session import Reply
-from shoal.runtime.processes.answerer import Answerer, Replies
 
 PLACES = 64
 """Prompts that wait or are being answered."""

@@ -1,4 +1,5 @@
-"""The tables of a job file. ``shoal init`` writes the keys' descriptions as comments."""
+"""The tables of a job file, whose descriptions ``shoal init`` writes as comments. A strategy's own options are in its
+module."""
 
 from shoal.job.tables.base import ATTRIBUTE, AUTO, Table
 from shoal.job.tables.mixing import USUAL_BUCKET, Group, Mix

@@ -1,1 +1,2 @@
-"""The steps of a launch. Most import torch, so they are imported only after the fork server has started."""
+"""The steps of a launch, most of which import torch. Commands and the Python API call `shoal.launcher.launch`
+instead."""

@@ -8,13 +8,13 @@ from dataclasses import asdict
 from pathlib import Path
 
 import shoal
+from shoal.club.reachability import RELAY_REMEDY, Reach
+from shoal.club.visit import relays_of
 from shoal.errors import UserError
 from shoal.launcher.events import Emit, Note, phase
 from shoal.launcher.spec import Elastic
-from shoal.runtime.members.reachability import RELAY_REMEDY, Reach
-from shoal.runtime.members.visit import relays_of
-from shoal.runtime.roster.active_runs import active_run
-from shoal.runtime.roster.credentials import NetworkFolder, View
+from shoal.roster.active_runs import active_run
+from shoal.roster.credentials import NetworkFolder, View
 from shoal.transport.peering.admission import Mismatch
 from shoal.transport.peering.invitation import Contact, Invitation
 from shoal.transport.peering.keys import key_part

@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from shoal.runtime.roster.credentials import View
+from shoal.hub.transfer_rate import DownloadStatus
+from shoal.roster.credentials import View
 from shoal.utils.text import MOST_NAMES, names
-from shoal.utils.transfer_rate import DownloadStatus
 
 SHORT_S = 2.0
 """A download that ends within this time is not mentioned."""

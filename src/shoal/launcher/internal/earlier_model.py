@@ -9,13 +9,13 @@ from pathlib import Path
 
 from shoal.core.tasks import load_task
 from shoal.errors import Notice, UserError
+from shoal.hub import repositories
 from shoal.inference.exporting import export_run
 from shoal.launcher.model_source import is_model
-from shoal.runtime.preparation import model_kinds
-from shoal.runtime.preparation.pretraining.earlier_run import EarlierRun
-from shoal.runtime.preparation.pretraining.phases import OPTION
+from shoal.preparation import model_kinds
+from shoal.preparation.pretraining.earlier_run import EarlierRun
+from shoal.preparation.pretraining.phases import OPTION
 from shoal.runtime.worker import RunFolder
-from shoal.utils import hub
 from shoal.utils.files import making_folder
 
 FOLDER = "models"
@@ -40,7 +40,7 @@ def earlier_model(source: str, step: int | None, runs: Path) -> EarlierModel:
     if is_model(source):
         if step is not None:
             raise UserError("only a run has checkpoints", key="--from-step", value=step, hint="leave it out")
-        if (path / hub.ADAPTER_CONFIG).is_file():
+        if (path / repositories.ADAPTER_CONFIG).is_file():
             hint = "name its run, or the folder that `shoal export --merge` writes"
             raise UserError("it holds an adapter, not a model", key=OPTION, value=source, hint=hint)
         model_kinds.check_weights(source)

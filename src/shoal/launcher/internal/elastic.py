@@ -11,8 +11,18 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from shoal.club import hosting, joining, known_runs
+from shoal.club.lending.dispatcher import Dispatcher
+from shoal.club.lending.loans import Loans
+from shoal.club.lending.protocol import is_standing
+from shoal.club.member import may_train_alone
+from shoal.club.reachability import Reach
+from shoal.club.visit import REPLY_WAIT_S
 from shoal.core.state import checkpoint
+from shoal.elastic.closing import NOTHING_TO_END
+from shoal.elastic.layout import is_pooled
 from shoal.errors import Notice, UserError
+from shoal.hub.transfer_rate import RateMeter
 from shoal.launcher.events import Emit, Note, Phase, Prompt, phase
 from shoal.launcher.internal import connecting, running
 from shoal.launcher.internal.notifier import MembershipNotifier
@@ -23,25 +33,15 @@ from shoal.launcher.invitation_texts import reply_text
 from shoal.launcher.job_settings import PLANNING, function_name
 from shoal.launcher.relay_consent import with_consent
 from shoal.launcher.spec import Elastic, JoinSource, LaunchSpec
-from shoal.runtime.elastic.closing import NOTHING_TO_END
-from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.lending.dispatcher import Dispatcher
-from shoal.runtime.lending.loans import Loans
-from shoal.runtime.lending.protocol import is_standing
-from shoal.runtime.members import hosting, joining, known_runs
-from shoal.runtime.members.member import may_train_alone
-from shoal.runtime.members.reachability import Reach
-from shoal.runtime.members.visit import REPLY_WAIT_S
-from shoal.runtime.preparation.prepare import Prepared, cannot_write, read
-from shoal.runtime.processes.forkserver import ForkServer
-from shoal.runtime.processes.processes import STOPPED, Ending
-from shoal.runtime.roster.active_runs import noted
-from shoal.runtime.roster.credentials import NetworkFolder
-from shoal.runtime.scripts import terms
+from shoal.preparation.prepare import Prepared, cannot_write, read
+from shoal.processes.forkserver import ForkServer
+from shoal.processes.processes import STOPPED, Ending
+from shoal.roster.active_runs import noted
+from shoal.roster.credentials import NetworkFolder
 from shoal.runtime.worker import RunFolder
+from shoal.shared_scripts import terms
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils.progress import Tell
-from shoal.utils.transfer_rate import RateMeter
 from shoal.utils.units import show_bandwidth
 
 

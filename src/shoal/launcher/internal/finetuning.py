@@ -17,10 +17,10 @@ from shoal.launcher.events import Emit, JobWritten, Prompt, phase
 from shoal.launcher.internal.requests import machine_options, repeated, request_of
 from shoal.launcher.job_settings import function_name
 from shoal.launcher.spec import Elastic, FinetuneSource, JobSource, LaunchSpec
-from shoal.runtime.preparation import finetuning, job_writing, model_kinds, prepare
-from shoal.runtime.preparation.choices.draft import Draft
-from shoal.runtime.preparation.choices.sequence import SEQUENCE, Shortfall, shortfall_of
-from shoal.runtime.preparation.stored_runs import Request
+from shoal.preparation import finetuning, job_writing, model_kinds, prepare
+from shoal.preparation.choices.draft import Draft
+from shoal.preparation.choices.sequence import SEQUENCE, Shortfall, shortfall_of
+from shoal.preparation.stored_runs import Request
 from shoal.utils.files import Source
 from shoal.utils.units import FILE
 

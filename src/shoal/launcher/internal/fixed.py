@@ -15,11 +15,11 @@ from shoal.launcher.internal.requests import request_of, world_of
 from shoal.launcher.internal.resources import limits_of
 from shoal.launcher.job_settings import PLANNING, settled
 from shoal.launcher.spec import JobSource, Lab, LaunchSpec, Managed, Simulation
-from shoal.runtime.preparation.prepare import Prepared, prepare
-from shoal.runtime.preparation.slots import Slot
-from shoal.runtime.preparation.stored_runs import COMMANDS, interrupted_step
-from shoal.runtime.processes.external.ranks import RankInfo, as_started
-from shoal.runtime.processes.forkserver import ForkServer
+from shoal.preparation.prepare import Prepared, prepare
+from shoal.preparation.slots import Slot
+from shoal.preparation.stored_runs import COMMANDS, interrupted_step
+from shoal.processes.external.ranks import RankInfo, as_started
+from shoal.processes.forkserver import ForkServer
 from shoal.runtime.worker import RunFolder
 from shoal.simulation.jobs import judge
 from shoal.simulation.lab import Change, load_script

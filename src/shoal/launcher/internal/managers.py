@@ -9,14 +9,14 @@ from shoal.errors import Notice, UserError
 from shoal.launcher.events import Advice, Emit
 from shoal.launcher.job_settings import all_overrides
 from shoal.launcher.spec import JobSource, LaunchSpec, Managed, option_words
-from shoal.runtime.processes.external.ranks import RankInfo
+from shoal.processes.external.ranks import RankInfo
 from shoal.utils import system
 from shoal.utils.files import job_file_of
 
 
 def check_available(rank: RankInfo | None) -> None:
     """Raise a `UserError` if this process cannot use a manager."""
-    from shoal.runtime.processes.managers.protocol import STARTED_ON
+    from shoal.processes.managers.protocol import STARTED_ON
 
     if system.IS_WINDOWS:
         raise UserError("Windows cannot start workers there", key="--on", hint="run the command on Linux, or in WSL")
@@ -29,9 +29,9 @@ def launch_on(spec: LaunchSpec, emit: Emit) -> int:
     """Run the command of `spec` once per worker through the manager, and return the run's exit status."""
     from shoal import cluster as clusters
     from shoal import job as jobs
-    from shoal.runtime.preparation.slots import DEFAULT_WORKERS
-    from shoal.runtime.processes.managers.driver import launch
-    from shoal.runtime.processes.managers.protocol import WORKER_BYTES, ManagerRequest
+    from shoal.preparation.slots import DEFAULT_WORKERS
+    from shoal.processes.managers.driver import launch
+    from shoal.processes.managers.protocol import WORKER_BYTES, ManagerRequest
 
     source = spec.source
     managed = spec.placement

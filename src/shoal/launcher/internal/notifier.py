@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from types import TracebackType
 
+from shoal.club.reachability import access_of
 from shoal.errors import UserError
 from shoal.launcher.internal.connecting import RelayWatch, VersionWatch
 from shoal.launcher.internal.download_notes import DownloadNotes
@@ -19,10 +20,9 @@ from shoal.launcher.invitation_texts import (
     offer_text,
     public_address_text,
 )
-from shoal.runtime.members.reachability import access_of
-from shoal.runtime.roster.club import RunProgress
-from shoal.runtime.roster.credentials import NetworkFolder, View
-from shoal.runtime.roster.machines import machines_of
+from shoal.roster.club import RunProgress
+from shoal.roster.credentials import NetworkFolder, View
+from shoal.roster.machines import machines_of
 from shoal.transport.peering.engine import is_public_relay
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils.text import MOST_NAMES, names, size

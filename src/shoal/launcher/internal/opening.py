@@ -5,13 +5,13 @@ from __future__ import annotations
 from shoal.analysis.report.placement import plan_log_lines
 from shoal.analysis.report.planning import codec_lines
 from shoal.core.streaming import offloads_in_passes
-from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.preparation.precision import own_precision
-from shoal.runtime.preparation.prepare import Prepared
-from shoal.runtime.preparation.private_data import protection
-from shoal.runtime.preparation.slots import slots_of
+from shoal.devices.hardware import unused_gpu
+from shoal.elastic.layout import is_pooled
+from shoal.preparation.precision import own_precision
+from shoal.preparation.prepare import Prepared
+from shoal.preparation.private_data import protection
+from shoal.preparation.slots import slots_of
 from shoal.utils import registry
-from shoal.utils.devices import unused_gpu
 from shoal.utils.text import plural
 
 OFFLOADS = "this one offloads to train at once, but a run with --set plan.name=op-fence would pool their memory"

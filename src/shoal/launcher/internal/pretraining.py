@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.analysis.predict.pretraining import Predicted, step_time_here
+from shoal.club.orders import present_revision
 from shoal.cluster.cards import MAIN_BYTES, named_cards, uplink_of
 from shoal.data.hub_datasets import names as dataset_names
 from shoal.errors import Notice, UserError
@@ -20,13 +21,12 @@ from shoal.launcher.internal.earlier_model import EarlierModel, earlier_model
 from shoal.launcher.internal.finetuning import with_stored_job, with_written_job
 from shoal.launcher.internal.requests import machine_options, repeated
 from shoal.launcher.spec import UPLINK, Elastic, JobSource, LaunchSpec, PretrainSource
-from shoal.runtime.members.orders import present_revision
-from shoal.runtime.preparation.choices.draft import Draft
-from shoal.runtime.preparation.pretraining import continuation, mixtures, phases
-from shoal.runtime.preparation.pretraining.choice import choose, typed_draft
-from shoal.runtime.preparation.pretraining.dial import Dial, StepTime, dial_of, filling, refusal, run_seconds
-from shoal.runtime.preparation.slots import Slot
-from shoal.runtime.preparation.stored_runs import Request
+from shoal.preparation.choices.draft import Draft
+from shoal.preparation.pretraining import continuation, mixtures, phases
+from shoal.preparation.pretraining.choice import choose, typed_draft
+from shoal.preparation.pretraining.dial import Dial, StepTime, dial_of, filling, refusal, run_seconds
+from shoal.preparation.slots import Slot
+from shoal.preparation.stored_runs import Request
 from shoal.utils.text import count, plural, roughly
 
 TIMING_OPTIONS = (TIME, "cards", "uplink")

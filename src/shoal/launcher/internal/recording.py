@@ -24,21 +24,21 @@ from shoal.core.state.checkpoint import committed, latest
 from shoal.core.tasks import load_task
 from shoal.data.hub_datasets.names import pinned
 from shoal.errors import Notice, PeerLost, UserError
+from shoal.export.export import newest, peers_of
 from shoal.job import Job, published
 from shoal.job.phases import is_phase
 from shoal.launcher import events
 from shoal.launcher.internal.opening import opening_lines
 from shoal.launcher.spec import RUNS, option_words
-from shoal.runtime.export.export import newest, peers_of
+from shoal.preparation.data_contents import shown
+from shoal.preparation.prepare import Prepared
+from shoal.preparation.pretraining.continuation import recipe_of
+from shoal.preparation.relocation import has_received_data
+from shoal.processes.log_reader import SIMULATED
+from shoal.processes.logs import last_session, read_events
+from shoal.processes.messages import Failure, failure
+from shoal.roster.credentials import NetworkFolder
 from shoal.runtime.loop.resume_checks import trained_by
-from shoal.runtime.preparation.data_contents import shown
-from shoal.runtime.preparation.prepare import Prepared
-from shoal.runtime.preparation.pretraining.continuation import recipe_of
-from shoal.runtime.preparation.relocation import has_received_data
-from shoal.runtime.processes.log_reader import SIMULATED
-from shoal.runtime.processes.logs import last_session, read_events
-from shoal.runtime.processes.messages import Failure, failure
-from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.worker import Outcome, Report
 from shoal.transport.peering.admission import expelled_text
 from shoal.utils.system import command_line

@@ -12,10 +12,10 @@ from shoal.job import Job
 from shoal.job.given import RECIPE, Given, as_overrides, typed_in
 from shoal.launcher.job_settings import all_overrides
 from shoal.launcher.spec import Elastic, JobSource, Lab, LaunchSpec, PretrainSource, Simulation
-from shoal.runtime.preparation import resuming
-from shoal.runtime.preparation.choices.draft import Draft
-from shoal.runtime.preparation.choices.reading import choose_files
-from shoal.runtime.preparation.stored_runs import Request, World, stored_job
+from shoal.preparation import resuming
+from shoal.preparation.choices.draft import Draft
+from shoal.preparation.choices.reading import choose_files
+from shoal.preparation.stored_runs import Request, World, stored_job
 from shoal.utils.files import Source
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from shoal.devices.hardware import gpus, listed_gpus, parse_devices
 from shoal.errors import UserError
 from shoal.launcher.spec import ResourceOptions
-from shoal.runtime.preparation.resources import Resources
-from shoal.utils.devices import gpus, listed_gpus, parse_devices
+from shoal.preparation.resources import Resources
 
 
 def check_device(options: ResourceOptions) -> None:

@@ -8,28 +8,28 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
+from shoal.club import cache_space
 from shoal.errors import ShoalError
 from shoal.launcher.events import Replanned
 from shoal.launcher.internal.recording import Recorder, Session
-from shoal.runtime.members import cache_space
-from shoal.runtime.preparation.prepare import Prepared
-from shoal.runtime.preparation.resources import shrink_launcher
-from shoal.runtime.processes import recovery
-from shoal.runtime.processes.external.ranks import RankInfo
-from shoal.runtime.processes.external.torchrun import Make, assemble
-from shoal.runtime.processes.forkserver import ForkServer
-from shoal.runtime.processes.logs import EventLog, write_spans
-from shoal.runtime.processes.messages import Failure, failure
-from shoal.runtime.processes.processes import Ending, child_command, launch
+from shoal.preparation.prepare import Prepared
+from shoal.preparation.resources import shrink_launcher
+from shoal.processes import recovery
+from shoal.processes.external.ranks import RankInfo
+from shoal.processes.external.torchrun import Make, assemble
+from shoal.processes.forkserver import ForkServer
+from shoal.processes.logs import EventLog, write_spans
+from shoal.processes.messages import Failure, failure
+from shoal.processes.processes import Ending, child_command, launch
 from shoal.runtime.worker import Report
-from shoal.runtime.worlds.launch_secret import new_secret
-from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.simulation import lab as labs
 from shoal.simulation.jobs import Rehearsal, planned, rehearse
 from shoal.simulation.lab import Change
 from shoal.utils import cache
 from shoal.utils.signals import StopSignals
 from shoal.utils.text import plural
+from shoal.worlds.launch_secret import new_secret
+from shoal.worlds.rendezvous import Coordinator
 
 
 def in_processes(prepared: Prepared, session: Session, *, server: ForkServer | None = None) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from shoal.runtime.roster.credentials import MemberView, View
+from shoal.roster.credentials import MemberView, View
 from shoal.utils.text import names, size
 
 ACTIVITIES = {

@@ -1,4 +1,5 @@
-"""CLIP as an image classifier with LoRA in both towers, and its supervised and reinforced losses.
+"""CLIP as an image classifier with LoRA in both towers, and its supervised and reinforced losses. Its federated
+training is in `shoal.systems.feddtl`.
 
 A class's score is the cosine between the image's embedding and that of "a photo of a CLASS". Without
 ``model.pretrained`` the towers are a random miniature, whose image processor is in this folder.

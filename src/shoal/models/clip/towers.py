@@ -11,10 +11,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.func import functional_call
 
+from shoal.devices.kernels import peft_without_bitsandbytes
 from shoal.errors import UserError
 from shoal.models.hugging_face import without_progress_bars
 from shoal.utils.installation import install_command
-from shoal.utils.kernels import peft_without_bitsandbytes
 
 MINIATURE = Path(__file__).parent
 """The folder with the miniature's image processor."""

@@ -1,4 +1,5 @@
-"""A faster training step that saves fewer activations, for models of the Hugging Face library.
+"""A faster training step that saves fewer activations, for models of the Hugging Face library. Offloading and lean
+optimizer state are in `shoal.memory`.
 
 A module gets a fused forward pass only if it is shown to compute what the fused one does. It keeps its parameters and
 hooks, and runs its own forward pass under ``torch.export`` and wherever a condition of the fused one does not hold.

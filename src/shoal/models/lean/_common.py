@@ -6,9 +6,9 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from shoal.models.compact import Matrix, is_linear, is_transposed
-from shoal.models.stored import Stored
-from shoal.utils.torch_private import has_global_forward_hooks, has_hooks
+from shoal.devices.torch_private import has_global_forward_hooks, has_hooks
+from shoal.models.frozen.compact import Matrix, is_linear, is_transposed
+from shoal.models.frozen.stored import Stored
 
 
 def is_observed(*modules: nn.Module) -> bool:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from shoal.utils.torch_private import tensor_version
+from shoal.devices.torch_private import tensor_version
 
 _ATTRIBUTE = "shoal_derivation"
 

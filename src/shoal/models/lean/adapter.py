@@ -9,11 +9,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from shoal.devices.torch_private import current_backward_id
+from shoal.models.frozen.stored import Stored, accumulate, compute_dtype, multiply
 from shoal.models.lean._common import is_observed, is_plain_linear, weight_of
 from shoal.models.lean._derived import Derivation, derivation_of
-from shoal.models.stored import Stored, accumulate, compute_dtype, multiply
 from shoal.models.swapping import swap
-from shoal.utils.torch_private import current_backward_id
 
 
 def install(module: Any) -> None:

@@ -18,16 +18,16 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from shoal.devices import kernels
+from shoal.devices.hardware import stores_attention_scores
+from shoal.devices.kernels import planning_for_gpu
+from shoal.devices.torch_private import is_fake
+from shoal.hub.transformers_private import attention_implementation
+from shoal.models.frozen.stored import compute_dtype
 from shoal.models.lean import causal, windows
 from shoal.models.lean._common import twin
-from shoal.models.stored import compute_dtype
 from shoal.models.swapping import swap
-from shoal.utils import kernels
-from shoal.utils.devices import stores_attention_scores
-from shoal.utils.kernels import planning_for_gpu
-from shoal.utils.tensors import mark_derived
-from shoal.utils.torch_private import is_fake
-from shoal.utils.transformers_private import attention_implementation
+from shoal.tensors.storage import mark_derived
 
 _LEAST_MEAN_LENGTH = 16
 """Minimum mean length of a window's samples. Below it, the extra calls cost more than the masked scores."""

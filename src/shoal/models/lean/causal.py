@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal.utils import placeholders
-from shoal.utils.torch_private import SOFTMAX_BACKWARD, is_fake
+from shoal.devices.torch_private import SOFTMAX_BACKWARD, is_fake
+from shoal.tensors import placeholders
 
 LONGEST = 1024
 """Maximum segment length. Beyond it the scores do not fit the cache, and torch's kernel is as fast."""

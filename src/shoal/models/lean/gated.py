@@ -11,10 +11,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from shoal.devices.torch_private import own_children, unset_fake_temporarily
 from shoal.models.lean._common import is_observed, twin
 from shoal.models.lean._derived import Derivation, clear_derivation, set_derivation
 from shoal.models.swapping import swap
-from shoal.utils.torch_private import own_children, unset_fake_temporarily
 
 _LAYERS = ("gate_proj", "up_proj", "down_proj"), ("w1", "w3", "w2")
 """What models call the gate, up and down projections."""

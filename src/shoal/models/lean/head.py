@@ -18,15 +18,15 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.models import stored
+from shoal.devices.kernels import rounded_rows
+from shoal.devices.torch_private import forward_hooks, has_backward_hooks, is_fake
+from shoal.models.frozen import stored
+from shoal.models.frozen.stored import accumulate, compute_dtype
 from shoal.models.lazy import LazyTensor
 from shoal.models.lean import trained_head
 from shoal.models.lean._common import is_plain_linear, weight_of
-from shoal.models.stored import accumulate, compute_dtype
 from shoal.models.swapping import swap
-from shoal.utils import placeholders
-from shoal.utils.kernels import rounded_rows
-from shoal.utils.torch_private import forward_hooks, has_backward_hooks, is_fake
+from shoal.tensors import placeholders
 
 _LEAST_WORDS = 256
 _LEAST_EXPONENT = -50.0

@@ -10,12 +10,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from shoal.devices.kernels import has_fused_rms_norm, planning_for_gpu
+from shoal.devices.torch_private import own_parameters, unset_fake_temporarily
+from shoal.models.frozen.stored import compute_dtype
 from shoal.models.lean._common import twin
 from shoal.models.lean._derived import Derivation, set_derivation
-from shoal.models.stored import compute_dtype
 from shoal.models.swapping import swap
-from shoal.utils.kernels import has_fused_rms_norm, planning_for_gpu
-from shoal.utils.torch_private import own_parameters, unset_fake_temporarily
 
 
 def install(module: Any, *, rounded: bool = False) -> None:

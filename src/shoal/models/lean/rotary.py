@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.models.stored import compute_dtype
+from shoal.models.frozen.stored import compute_dtype
 from shoal.models.swapping import swap
 
 

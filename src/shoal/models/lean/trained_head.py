@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal.models.stored import compute_dtype, tile_elements
+from shoal.models.frozen.stored import compute_dtype, tile_elements
 
 
 def cross_entropy(hidden: Tensor, weight: Tensor, targets: Tensor, ignore: int) -> Tensor:

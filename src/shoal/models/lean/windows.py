@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal.utils.torch_private import SOFTMAX_BACKWARD
+from shoal.devices.torch_private import SOFTMAX_BACKWARD
 
 LONGEST = 1024
 """Maximum window length. Beyond it the weights would take more memory than all other activations."""

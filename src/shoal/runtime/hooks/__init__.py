@@ -1,1 +1,2 @@
-"""Optional methods that plug into the step or the run loop. `shoal.runtime.worker` selects them."""
+"""Optional work in the step or the run loop, which `shoal.runtime.worker` selects. The hooks of single papers are in
+`shoal.systems`."""

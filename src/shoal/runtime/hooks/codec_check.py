@@ -16,6 +16,7 @@ from shoal import compress
 from shoal.core.decisions import decide_at_leader
 from shoal.core.link_codecs import WIDER, lossy_activation_codecs
 from shoal.core.world import Tag
+from shoal.devices.gpu import Number, total
 from shoal.job import AUTO, Job
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
 from shoal.runtime.loop.report_fields import CompressionFields
@@ -23,7 +24,6 @@ from shoal.runtime.loop.reporting import Report
 from shoal.runtime.step.evaluate import forward_loss
 from shoal.runtime.step.pipeline import Pipeline, Sending
 from shoal.runtime.step.wire import Wire
-from shoal.utils.gpu import Number, total
 
 CHECK = "codec-check"
 HARMFUL_SHARE = 0.01

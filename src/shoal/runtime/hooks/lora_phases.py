@@ -1,4 +1,4 @@
-"""Trains one LoRA factor at a time, so that averaging is exact; see `shoal.models.lora`.
+"""Trains one LoRA factor at a time, so that averaging is exact; see `shoal.models.adapters.lora`.
 
 Steps are divided into phases: even ones train B and odd ones A. Between phases all workers average their parameters, so
 the frozen factor is bit-identical everywhere throughout a phase, whatever the synchronisation algorithm does.
@@ -15,7 +15,7 @@ from shoal.core.world import Tag, Work
 from shoal.job import Job
 from shoal.mixing import Mixing
 from shoal.mixing.federated import Federated
-from shoal.models.lora import Factor, factors
+from shoal.models.adapters.lora import Factor, factors
 from shoal.runtime.loop.consensus import mean_of
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
 

@@ -20,6 +20,7 @@ from torch import nn
 from shoal.core.plan import Plan
 from shoal.core.state.loss_scale import MINIMUM, LossScale, newest
 from shoal.core.world import Work, World
+from shoal.devices import gpu
 from shoal.job import AUTO, Job
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.step.evaluate import OnBatch
@@ -27,8 +28,7 @@ from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.step.setup import Executor, ModelPart, Parts
 from shoal.runtime.step.step import Computation, Ready
 from shoal.runtime.step.trainer import Trainer
-from shoal.utils import gpu
-from shoal.utils.tensors import fill
+from shoal.tensors.storage import fill
 
 WIDENED = "this model overflows in float16, so this machine computes in float32, which is slower"
 

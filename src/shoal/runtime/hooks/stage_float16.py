@@ -17,6 +17,8 @@ from torch import Tensor, nn
 from shoal.core.plan import Plan
 from shoal.core.state.loss_scale import MINIMUM, LossScale
 from shoal.core.world import Work, World
+from shoal.devices import gpu
+from shoal.devices.torch_private import BatchNormBase
 from shoal.job import AUTO, Job
 from shoal.runtime.hooks.own_float16 import Float16Pipeline, Float16State
 from shoal.runtime.step.meter import Tally
@@ -26,9 +28,7 @@ from shoal.runtime.step.setup import Executor, ModelPart, Parts
 from shoal.runtime.step.stage import Inputs, Stage
 from shoal.runtime.step.step import Computation, Ready
 from shoal.runtime.step.trainer import Trainer
-from shoal.utils import gpu
-from shoal.utils.finite import finite
-from shoal.utils.torch_private import BatchNormBase
+from shoal.tensors.finite import finite
 
 HEADROOM = 16.0
 """A stage's scale is this many times lower than that of a whole model, and falls as much with an overflow."""

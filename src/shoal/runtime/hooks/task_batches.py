@@ -9,7 +9,7 @@ from torch import Tensor
 
 from shoal.core.world import Tag
 from shoal.errors import UserError
-from shoal.models.decoding import Prompt
+from shoal.models.generation.decoding import Prompt
 from shoal.runtime.step.compute import MadeBatch
 from shoal.runtime.step.generation import ROLLOUT, roll_out
 from shoal.runtime.step.pipeline import Pipeline

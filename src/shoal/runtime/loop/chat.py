@@ -21,7 +21,7 @@ from shoal.core.prompts import tokenizer_of
 from shoal.core.world import Message, Peer, Tag, World
 from shoal.errors import PeerError, PeerLost
 from shoal.job import Job
-from shoal.models.decoding import Prompt
+from shoal.models.generation.decoding import Prompt
 from shoal.runtime.loop.chat_session import PAUSE_SHARE, ChatRequest, ChatSession, Reply
 from shoal.runtime.loop.served_model import ServedModel
 from shoal.runtime.loop.stopping import Stopping

@@ -17,10 +17,10 @@ from torch import Tensor
 from shoal.core.constraints import Constraints
 from shoal.core.world import Peer, Tag, dense
 from shoal.job import Job
-from shoal.models.batching import Batching, Draft, next_tokens
-from shoal.models.decoding import Decoder, Prompt
-from shoal.models.generate import evaluating
-from shoal.models.sampling import FAILED
+from shoal.models.generation.batching import Batching, Draft, next_tokens
+from shoal.models.generation.decoding import Decoder, Prompt
+from shoal.models.generation.generate import evaluating
+from shoal.models.generation.sampling import FAILED
 from shoal.runtime.step.evaluate import forward
 from shoal.runtime.step.generation import SAMPLE, can_generate, layers_of, longest_context, stage_pass
 from shoal.runtime.step.pipeline import Pipeline, Sending

@@ -19,11 +19,11 @@ from torch import Tensor, nn
 from shoal.core.decisions import decide_at_leader
 from shoal.core.state import Block, transfer
 from shoal.core.world import Peer, Tag, Work, World
+from shoal.devices.gpu import device_for, in_float64, is_graphed, norm_in_float64
+from shoal.devices.torch_private import non_persistent_buffers, own_buffers, set_non_persistent_buffers
 from shoal.errors import BadMessage, UserError
-from shoal.utils.copies import deep_copy
-from shoal.utils.gpu import device_for, in_float64, is_graphed, norm_in_float64
-from shoal.utils.tensors import Role, held, is_base_weight, is_dense, is_stand_in, real, roles, write_real
-from shoal.utils.torch_private import non_persistent_buffers, own_buffers, set_non_persistent_buffers
+from shoal.tensors.copies import deep_copy
+from shoal.tensors.storage import Role, held, is_base_weight, is_dense, is_stand_in, real, roles, write_real
 
 AVERAGED = (Role.AVERAGED, Role.STATISTIC)
 EXPLODED = 10.0
@@ -347,7 +347,7 @@ def make_evaluation_copy(model: nn.Module, copies: Mapping[int, nn.Parameter] | 
 
     Tensors that a forward pass left in the model (a normalised weight, an auxiliary loss) and sparse buffers are
     detached and cloned, since `copy.deepcopy` refuses them. Frozen base weights (see
-    `shoal.utils.tensors.mark_base_weight`) never change, so they are shared.
+    `shoal.tensors.storage.mark_base_weight`) never change, so they are shared.
 
     Args:
         copies: existing copies to use, by the `id` of the parameter.

@@ -17,11 +17,11 @@ from torch import nn
 
 from shoal.core.plan import Plan
 from shoal.core.world import Peer
+from shoal.devices.gpu import Number, total
 from shoal.mixing.capabilities import rounds_of
-from shoal.mixing.group_rule import SMALLEST_GROUP
+from shoal.mixing.deltas.group_rule import SMALLEST_GROUP
 from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.step.setup import Parts
-from shoal.utils.gpu import Number, total
 
 ROUNDING_SHARE = 0.05
 ROUNDING_LOSS = 0.5

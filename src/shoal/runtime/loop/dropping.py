@@ -27,7 +27,7 @@ from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.history import History
 from shoal.runtime.step.compute import is_data_failure
 from shoal.runtime.step.setup import Parts
-from shoal.utils.tensors import fill
+from shoal.tensors.storage import fill
 
 DROP = "stop-drop"
 DROP_AFTER_S = 5.0

@@ -30,7 +30,7 @@ from shoal.runtime.loop.step_reports import StepReporter
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.meter import Meter
 from shoal.runtime.step.setup import Parts
-from shoal.utils.tensors import is_base_weight
+from shoal.tensors.storage import is_base_weight
 
 
 class LoopHook:

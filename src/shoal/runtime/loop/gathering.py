@@ -18,8 +18,8 @@ from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import BadMessage
 from shoal.job import Job
 from shoal.runtime.step.state_transfer import Move, no_install, no_source, only_tensor, transfer
-from shoal.utils import slices
-from shoal.utils.tensors import is_base_weight
+from shoal.tensors import slices
+from shoal.tensors.storage import is_base_weight
 
 LARGEST = 1 << 30
 """The largest model that is gathered, in bytes of parameters."""

@@ -12,7 +12,7 @@ import torch
 from shoal.core.decisions import read, to_payload
 from shoal.core.world import Message, Payload, Peer, Tag, Work, World
 from shoal.errors import Late
-from shoal.utils.tensors import to_bytes
+from shoal.tensors.storage import to_bytes
 
 LOGS = "logs"
 SAVED = "saved"

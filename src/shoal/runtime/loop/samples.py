@@ -18,7 +18,7 @@ from shoal.core.world import Peer, Tag, World
 from shoal.data import Corpus
 from shoal.job import Job
 from shoal.job.phases import is_phase
-from shoal.models.decoding import Prompt
+from shoal.models.generation.decoding import Prompt
 from shoal.runtime.loop.gathering import gather, small
 from shoal.runtime.loop.report_fields import SampleFields
 from shoal.runtime.loop.reporting import Report

@@ -1,7 +1,7 @@
 """The settings of an elastic run that may change while it trains: its end, its learning rate and its clipping.
 
 They have a `Revision`, which each member stores in its run folder. An organiser's command leaves an `Order` there, and
-`shoal.runtime.elastic.revising` has the members agree on the result.
+`shoal.elastic.revising` has the members agree on the result.
 """
 
 from __future__ import annotations

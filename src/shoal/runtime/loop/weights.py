@@ -7,7 +7,7 @@ from typing import Protocol
 
 from shoal.core.world import World
 from shoal.errors import ShoalError
-from shoal.utils.transfer_rate import DownloadStatus, RateMeter
+from shoal.hub.transfer_rate import DownloadStatus, RateMeter
 
 PROGRESS_S = 3.0
 POLL_S = 0.1

@@ -16,7 +16,7 @@ from torch import nn
 from shoal.core.decisions import LONG_WAIT_S, to_payload
 from shoal.core.world import Tag, Work
 from shoal.data.tasks.prompts import question_of, record_of
-from shoal.models.decoding import Prompt
+from shoal.models.generation.decoding import Prompt
 from shoal.runtime.rollouts.scoring import Answers, Rewards, Scoring, rewards_in, text_of
 from shoal.runtime.rollouts.spare_samplers import SpareSamplers
 from shoal.runtime.step.compute import MadeBatch, micro_batches

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass
 from shoal.core.decisions import read, to_payload, validated
 from shoal.core.world import Peer, Tag, only_bytes
 from shoal.errors import BadMessage
-from shoal.models.decoding import Prompt
+from shoal.models.generation.decoding import Prompt
 from shoal.runtime.step.generation import Completion, generate
 from shoal.runtime.step.pipeline import Sending
 from shoal.runtime.step.trainer import Trainer

@@ -1,1 +1,2 @@
-"""One training step of one worker: its stages compute, exchange activations, and update their buckets."""
+"""One training step of one worker: its stages compute, exchange activations, and update their buckets. Checkpoints,
+reports and membership belong to `shoal.runtime.loop`."""

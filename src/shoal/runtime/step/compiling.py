@@ -15,10 +15,10 @@ from shoal.core.graph.spans import Span
 from shoal.core.loading import LoadedJob
 from shoal.core.plan import Plan
 from shoal.core.world import World
+from shoal.devices.gpu import autocast, precision_on, prefers_float16
 from shoal.job import AUTO, Job
 from shoal.runtime.step.compute import fetch
 from shoal.runtime.step.offloading import OffloadManager
-from shoal.utils.gpu import autocast, precision_on, prefers_float16
 
 
 def compiled_blocks(

@@ -15,9 +15,9 @@ from torch import Tensor
 
 from shoal.core.loading import DTYPES, LoadedJob
 from shoal.data.packing import dynamically_packed
+from shoal.devices.gpu import autocast, precision_on, to_device
+from shoal.devices.kernels import rounded_rows
 from shoal.job import Job
-from shoal.utils.gpu import autocast, precision_on, to_device
-from shoal.utils.kernels import rounded_rows
 
 _WHILE_FETCHING = "while reading a batch of the data"
 

@@ -19,12 +19,12 @@ from functools import partial
 from torch import Tensor, nn
 
 from shoal.core.world import Tag, Task, Work, dense
+from shoal.devices.gpu import Number, total
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.division import divide
 from shoal.runtime.step.pipeline import Pipeline, Sending
 from shoal.runtime.step.stage import Stage
 from shoal.runtime.step.wire import Wire
-from shoal.utils.gpu import Number, total
 
 EVALUATED = "eval-value"
 COMPRESSED = "eval-compressed"

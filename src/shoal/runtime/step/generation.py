@@ -21,18 +21,18 @@ from shoal.data import Corpus
 from shoal.data.shards import ShardedCorpus
 from shoal.data.text import TextCorpus
 from shoal.errors import UserError
+from shoal.hub.transformers_private import adapter_off
 from shoal.job import Job
 from shoal.job.phases import is_phase
-from shoal.models.decoding import BATCH, TRAINING_BATCH, Decoder, Prompt, answering, batches
-from shoal.models.generate import evaluating
+from shoal.models.generation.decoding import BATCH, TRAINING_BATCH, Decoder, Prompt, answering, batches
+from shoal.models.generation.generate import evaluating
+from shoal.models.generation.sampling import FAILED, Draws
 from shoal.models.losses import IGNORE
-from shoal.models.sampling import FAILED, Draws
 from shoal.runtime.step.evaluate import forward
 from shoal.runtime.step.module_stage import ModuleStage
 from shoal.runtime.step.pipeline import Pipeline, Sending
 from shoal.runtime.step.stage import Inputs, Stage
 from shoal.utils.text import printable
-from shoal.utils.transformers_private import adapter_off
 
 SAMPLE = "sample"
 ROLLOUT = "rollout"

@@ -16,11 +16,11 @@ from shoal.core.graph.operators.slicing import sliced
 from shoal.core.loading import LoadedJob
 from shoal.core.plan import Plan, Route, Segment
 from shoal.core.state import Block
+from shoal.devices.torch_private import own_buffers, own_parameters
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.step.offloading import OffloadManager
 from shoal.runtime.step.stage import Inputs, SavedPass, Stage
-from shoal.utils.torch_private import own_buffers, own_parameters
 
 
 class GraphStage(Stage):

@@ -23,8 +23,8 @@ from shoal.core.state.transfer import State
 from shoal.core.world import Peer, Tag, World
 from shoal.errors import BadMessage
 from shoal.runtime.step.state_transfer import Move, only_tensor, transfer
-from shoal.utils import slices
-from shoal.utils.tensors import once
+from shoal.tensors import slices
+from shoal.tensors.storage import once
 
 HOLDS = "initial-holders"
 VALUES = "initial-values"

@@ -23,8 +23,8 @@ from shoal.core.plan import Edge, Plan, Route
 from shoal.core.state import Block
 from shoal.data.packing import dynamically_packed
 from shoal.errors import BadMessage
-from shoal.models import upcasts
-from shoal.models.compact import half_matrices
+from shoal.models.frozen import upcasts
+from shoal.models.frozen.compact import half_matrices
 from shoal.models.losses import ReferenceLoss
 from shoal.runtime.step.offloading import OffloadManager
 from shoal.runtime.step.stage import Inputs, SavedPass, Stage

@@ -13,11 +13,11 @@ from shoal.core.plan import BlockSpec, Segment
 from shoal.core.state.storage import Home, LeanHome, OffloadedHome
 from shoal.core.streaming import refusal
 from shoal.core.world import Work, World
+from shoal.devices.gpu import precision_on, working_dtype
+from shoal.devices.torch_private import own_buffers
 from shoal.job import Job
 from shoal.memory import Keeper, LeanKeeper
-from shoal.utils.gpu import precision_on, working_dtype
-from shoal.utils.tensors import is_base_weight
-from shoal.utils.torch_private import own_buffers
+from shoal.tensors.storage import is_base_weight
 
 
 class OffloadManager:

@@ -23,6 +23,9 @@ from shoal.core.state import Block
 from shoal.core.streaming import Passes
 from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, Work, World, only_bytes
 from shoal.data.packing import dynamically_packed
+from shoal.devices.gpu import Number, is_gpu, seed_generators
+from shoal.devices.hardware import stores_attention_scores
+from shoal.devices.kernels import are_plain
 from shoal.errors import PeerLost
 from shoal.job import AUTO, Job
 from shoal.runtime.step.compute import fetch, micro_batches, precision
@@ -37,9 +40,6 @@ from shoal.runtime.step.tapering import PASS_TOKENS, tapered
 from shoal.runtime.step.wire import Mask, TeamCollectives, Wire
 from shoal.schedule import Action, Schedule, Stages, in_turns, shared_orders
 from shoal.utils import registry
-from shoal.utils.devices import stores_attention_scores
-from shoal.utils.gpu import Number, is_gpu, seed_generators
-from shoal.utils.kernels import are_plain
 
 LABELS = {"F": "forward", "B": "backward", "I": "backward-input", "W": "backward-weight"}
 TAKEN = "taken"

@@ -10,10 +10,10 @@ from typing import Any
 
 from shoal.core.loading import LoadedJob
 from shoal.data.shards.corpus import sources_of
+from shoal.devices.gpu import Number, total
 from shoal.models import accuracy
 from shoal.models.local import LocalLoss
 from shoal.runtime.step.stage import Stage
-from shoal.utils.gpu import Number, total
 
 
 class Predictions:

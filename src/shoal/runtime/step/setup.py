@@ -28,7 +28,7 @@ from shoal.job import Job
 from shoal.job.job import with_recorded_options
 from shoal.memory import unspill
 from shoal.mixing import Context, Groups, Mixing
-from shoal.mixing.job_prices import trains_all_weights
+from shoal.mixing.pricing.job_prices import trains_all_weights
 from shoal.optim.schedules import Bend
 from shoal.runtime.step.compiling import compiled_blocks
 from shoal.runtime.step.graph_stage import partition_graph
@@ -37,8 +37,8 @@ from shoal.runtime.step.initial import LocalTensors
 from shoal.runtime.step.offloading import OffloadManager
 from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.step.trainer import StepHook, Trainer
+from shoal.tensors.placeholders import materialize
 from shoal.utils import registry
-from shoal.utils.placeholders import materialize
 
 if TYPE_CHECKING:
     from shoal.core.graph.operators.capture import Captured

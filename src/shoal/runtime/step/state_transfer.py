@@ -27,8 +27,8 @@ from shoal.core.state.packing import Packed, Reader, unpack
 from shoal.core.state.transfer import State
 from shoal.core.world import Lane, Message, Payload, Peer, Tag, Work, World
 from shoal.errors import BadMessage, UserError
+from shoal.hub.transfer_rate import RateMeter
 from shoal.utils.text import size
-from shoal.utils.transfer_rate import RateMeter
 
 WINDOW_BYTES = 8 << 20
 """Enough for 200 MB/s at a round trip of 40 ms."""

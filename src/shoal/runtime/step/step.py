@@ -23,11 +23,11 @@ from shoal.core.plan import Edge
 from shoal.core.state import Block
 from shoal.core.state.lookups import head_key, separate_lookups
 from shoal.core.world import Key, Message, Payload, Peer, Tag, Work, dense
+from shoal.devices.gpu import Number, total
 from shoal.runtime.step.pipeline import Pipeline, Sending
 from shoal.runtime.step.stage import Stage
 from shoal.runtime.step.tied_parameters import TiedParameters
 from shoal.runtime.step.wire import Mask
-from shoal.utils.gpu import Number, total
 
 VALUE = "value"
 GRADIENT = "gradient"

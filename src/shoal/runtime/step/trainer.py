@@ -20,7 +20,7 @@ from shoal.data import Drawn, Leases, samples_at
 from shoal.data.leases import Span, joined
 from shoal.mixing import Mixing, Traits, adaptive, mixing_of
 from shoal.mixing.capabilities import EarlyHead
-from shoal.mixing.group_rule import (
+from shoal.mixing.deltas.group_rule import (
     DECOUPLED_OPTIMIZERS,
     inner_options,
     inner_rate,
@@ -37,7 +37,7 @@ from shoal.runtime.step.meter import Tally
 from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.step.stage_replicas import FlowPaths
 from shoal.runtime.step.step import Computation, Ready, Step
-from shoal.utils.tensors import fill
+from shoal.tensors.storage import fill
 
 SLOW_LOADING_SHARE = 0.02
 """A worker logs data loading that takes more than this fraction of a step's compute time."""

@@ -1,4 +1,5 @@
-"""The worker: one peer's whole training run as ordinary ``async def`` code on its `World`.
+"""The worker: one peer's whole training run as ordinary ``async def`` code on its `World`. It only puts the loop, the
+step and their plug-ins together, and is the one part of `shoal.runtime` that imports `shoal.elastic`.
 
 The caller chooses the world; `work` is the same in processes and in virtual time.
 """

@@ -18,26 +18,26 @@ from shoal.core.plan import Plan, ReferencePass
 from shoal.core.privacy.noise import Budget
 from shoal.core.state.soundness import Returns
 from shoal.core.world import Peer, Work, World
+from shoal.elastic.controller import Controller
+from shoal.elastic.keeping import ResultKeeper
+from shoal.elastic.known_links import KnownLinks
+from shoal.elastic.last_holder import LastHolder
+from shoal.elastic.layout import MemberContext, is_pooled
+from shoal.elastic.monitor import Monitor
+from shoal.elastic.notices import Notices
+from shoal.elastic.rebalancing import Rebalancing, rebalances
+from shoal.elastic.replicas.layout import ReplicaLayout
+from shoal.elastic.replicas.script_layout import ScriptLayout
+from shoal.elastic.replicas.tuning import is_adaptive
+from shoal.elastic.revising import first_revision
+from shoal.elastic.shards.supply import Supply
+from shoal.elastic.stages.layout import StageLayout
+from shoal.elastic.timing import StepBoundaries
 from shoal.job import Job
 from shoal.mixing import traits_of
 from shoal.mixing.federated import Federated
 from shoal.optim.schedules import Bend
 from shoal.planners.sync import has_common_count
-from shoal.runtime.elastic.controller import Controller
-from shoal.runtime.elastic.keeping import ResultKeeper
-from shoal.runtime.elastic.known_links import KnownLinks
-from shoal.runtime.elastic.last_holder import LastHolder
-from shoal.runtime.elastic.layout import MemberContext, is_pooled
-from shoal.runtime.elastic.monitor import Monitor
-from shoal.runtime.elastic.notices import Notices
-from shoal.runtime.elastic.rebalancing import Rebalancing, rebalances
-from shoal.runtime.elastic.replicas.layout import ReplicaLayout
-from shoal.runtime.elastic.replicas.script_layout import ScriptLayout
-from shoal.runtime.elastic.replicas.tuning import is_adaptive
-from shoal.runtime.elastic.revising import first_revision
-from shoal.runtime.elastic.shards.supply import Supply
-from shoal.runtime.elastic.stages.layout import StageLayout
-from shoal.runtime.elastic.timing import StepBoundaries
 from shoal.runtime.hooks import own_float16, stage_float16
 from shoal.runtime.hooks.adaptive_codecs import CodecAdapter
 from shoal.runtime.hooks.codec_check import codec_check
@@ -58,12 +58,12 @@ from shoal.runtime.loop.weights import LocalWeights, Weights
 from shoal.runtime.rollouts.groups import Rollouts
 from shoal.runtime.rollouts.scoring import Scoring
 from shoal.runtime.rollouts.supervision import Supervision
-from shoal.runtime.scripts.channel import Channel, ProcessChannel
-from shoal.runtime.scripts.jobs import is_shared
-from shoal.runtime.scripts.script import Script
-from shoal.runtime.scripts.script_trainer import ScriptExecutor
 from shoal.runtime.step.setup import Executor, Parts, mixing_options
 from shoal.runtime.step.trainer import StepHook, Trainer
+from shoal.shared_scripts.channel import Channel, ProcessChannel
+from shoal.shared_scripts.jobs import is_shared
+from shoal.shared_scripts.script import Script
+from shoal.shared_scripts.script_trainer import ScriptExecutor
 from shoal.utils import registry
 
 UNLOAD = Work("unload", slow=True)

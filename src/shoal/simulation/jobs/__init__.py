@@ -1,4 +1,5 @@
-"""Whole jobs in virtual time: simulating a job before it runs on real machines, and replaying a recorded run."""
+"""Whole jobs in virtual time: simulating a job before it runs on real machines, and replaying a recorded run. The clock
+and the modelled machines are in `shoal.simulation.virtual`."""
 
 from shoal.simulation.jobs.evaluator import judge
 from shoal.simulation.jobs.outages import planned

@@ -25,10 +25,10 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.loop import returns
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
-from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.simulation import Simulation, recorded_takes
 from shoal.utils.installation import full_version
 from shoal.utils.trace import Event, Trace
+from shoal.worlds.settings import WorldSettings
 
 What = Literal["loss", "parameters"]
 Fact = tuple[int, What, str]

@@ -16,12 +16,12 @@ from shoal.errors import ShoalError
 from shoal.job import Job
 from shoal.mixing.federated import Options as FederatedOptions
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
-from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Jitter, Part
 from shoal.simulation.virtual.shard_cache import VirtualShardCache
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.speed import Seconds
 from shoal.utils.trace import Trace
+from shoal.worlds.settings import WorldSettings
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,5 @@
-"""A network emulator on one machine: a network namespace per host, with the links that the cluster file describes.
+"""A network emulator on one machine: a network namespace per host, with the links that the cluster file describes. It
+runs real processes in real time, unlike `shoal.simulation.virtual`.
 
 `up` starts the network and returns a `Lab`. Ordinary processes started with `Lab.command` run on one of its hosts and
 see only its links. One process, the switch, holds a TUN device in every namespace and moves the packets. The namespaces

@@ -19,11 +19,11 @@ from torch import Tensor
 
 from shoal.core.world import Peer, Tag
 from shoal.errors import BadMessage, Late, PeerLost, Race
-from shoal.runtime.worlds.ring import chunk_nbytes, position, ring_sum
 from shoal.simulation.virtual.clock import VirtualLoop, tell
 from shoal.simulation.virtual.delivery import Address, Delivery, version
 from shoal.simulation.virtual.ring_time import RingTraffic, Vector, ring_alone, ring_bytes, ring_times
 from shoal.utils.trace import Span
+from shoal.worlds.ring import chunk_nbytes, position, ring_sum
 
 _RINGS_KEPT = 256  # a bounded cache, since groups may change at every step
 

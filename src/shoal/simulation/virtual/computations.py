@@ -16,10 +16,10 @@ from typing import Any
 import torch
 
 from shoal.core.world import Peer, Work
-from shoal.runtime.worlds.seeds import seeded
 from shoal.simulation.virtual.clock import VirtualLoop, tell
 from shoal.simulation.virtual.faults import Sleep
 from shoal.utils.trace import Span, Trace
+from shoal.worlds.seeds import seeded
 
 
 @dataclass(slots=True, eq=False)

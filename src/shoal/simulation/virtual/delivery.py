@@ -14,13 +14,13 @@ from shoal.cluster import Cluster
 from shoal.core.network import NETWORKS, Watcher
 from shoal.core.network.jitter import jittered
 from shoal.core.world import Message, Peer, Tag
+from shoal.devices.torch_private import tensor_version
 from shoal.errors import Race
-from shoal.runtime.worlds.inbox import Inbox
-from shoal.runtime.worlds.seeds import derive
 from shoal.simulation.virtual.clock import VirtualLoop, tell
 from shoal.simulation.virtual.faults import Delay, FullDisk, Partition, Sleep, Strain
-from shoal.utils.torch_private import tensor_version
 from shoal.utils.trace import Span, Trace
+from shoal.worlds.inbox import Inbox
+from shoal.worlds.seeds import derive
 
 
 @dataclass(slots=True, eq=False)

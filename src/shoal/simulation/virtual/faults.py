@@ -13,7 +13,7 @@ from random import Random
 from typing import Literal
 
 from shoal.core.world import Members, Peer
-from shoal.runtime.worlds.seeds import derive
+from shoal.worlds.seeds import derive
 
 SEGMENT_BYTES = 1460
 SHORTEST_ROUND_TRIP_S = 1e-4

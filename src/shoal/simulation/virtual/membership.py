@@ -6,12 +6,12 @@ from collections.abc import Iterable
 from typing import Any
 
 from shoal.core.world import Members, Peer
-from shoal.runtime.worlds.membership.ballot import first_members
-from shoal.runtime.worlds.membership.roster import Roster
-from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.delivery import Address
 from shoal.simulation.virtual.faults import Arrive, Fault, Part, Router
 from shoal.simulation.virtual.worker import SimulatedWorker, Supervisor
+from shoal.worlds.membership.ballot import first_members
+from shoal.worlds.membership.roster import Roster
+from shoal.worlds.settings import WorldSettings
 
 CONNECT_S = 0.05
 """Seconds that two mutually reachable workers take to connect."""

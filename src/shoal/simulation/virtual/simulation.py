@@ -27,11 +27,6 @@ import torch
 from shoal.cluster import Cluster
 from shoal.core.world import Members, Peer, World
 from shoal.errors import FINISHED, Deadlock, PeerLost, ShoalError
-from shoal.runtime.worlds.inbox import Inbox
-from shoal.runtime.worlds.peer import Replay, Take, replay_of
-from shoal.runtime.worlds.seeds import derive
-from shoal.runtime.worlds.settings import WorldKeywords, WorldSettings
-from shoal.runtime.worlds.task_group import TaskGroup
 from shoal.simulation.virtual.clock import VirtualLoop, tell
 from shoal.simulation.virtual.collective import Collectives
 from shoal.simulation.virtual.computations import Lanes
@@ -57,6 +52,11 @@ from shoal.simulation.virtual.wire import Wire
 from shoal.simulation.virtual.worker import SimulatedWorker
 from shoal.simulation.virtual.world import Shared, VirtualWorld
 from shoal.utils.trace import SPAN_LIMIT, Event, Trace
+from shoal.worlds.inbox import Inbox
+from shoal.worlds.peer import Replay, Take, replay_of
+from shoal.worlds.seeds import derive
+from shoal.worlds.settings import WorldKeywords, WorldSettings
+from shoal.worlds.task_group import TaskGroup
 
 type Program[T] = Callable[[World], Coroutine[Any, Any, T]]
 CROWD = 100

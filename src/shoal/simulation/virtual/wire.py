@@ -11,7 +11,7 @@ import zlib
 from collections import Counter, defaultdict
 
 from shoal.core.world import Message, Payload, Peer
-from shoal.runtime.worlds.process_peers import HEARTBEATS
+from shoal.worlds.process_peers import HEARTBEATS
 
 FRAME_BYTES = 110
 """The prefix and the header of a frame, without the kind and the part of its tag."""

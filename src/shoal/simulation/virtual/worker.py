@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from shoal.core.world import Peer
-from shoal.runtime.worlds.task_group import TaskGroup
 from shoal.simulation.virtual.clock import VirtualLoop
 from shoal.simulation.virtual.computations import Lanes
 from shoal.simulation.virtual.delivery import Address, Delivery
 from shoal.simulation.virtual.faults import Sleep
 from shoal.simulation.virtual.world import VirtualWorld
+from shoal.worlds.task_group import TaskGroup
 
 
 @dataclass(slots=True, eq=False)

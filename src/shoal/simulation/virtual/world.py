@@ -21,15 +21,15 @@ from torch import Tensor
 
 from shoal.core.world import Key, Link, Members, Message, Payload, Peer, Tag, Work
 from shoal.errors import PeerLost
-from shoal.runtime.worlds.peer import ROSTER, PeerWorld, Replay
-from shoal.runtime.worlds.ring import ring_all_reduce
-from shoal.runtime.worlds.task_group import TaskGroup
 from shoal.simulation.virtual.clock import VirtualLoop, tell
 from shoal.simulation.virtual.collective import Collectives
 from shoal.simulation.virtual.computations import Computation, Lanes, Marks
 from shoal.simulation.virtual.delivery import Address, Delivery, Transfer
 from shoal.simulation.virtual.wire import Wire
 from shoal.utils.trace import Event
+from shoal.worlds.peer import ROSTER, PeerWorld, Replay
+from shoal.worlds.ring import ring_all_reduce
+from shoal.worlds.task_group import TaskGroup
 
 
 class Shared(ABC):

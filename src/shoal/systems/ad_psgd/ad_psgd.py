@@ -41,8 +41,8 @@ from shoal.mixing._averaging import Averaging
 from shoal.mixing._base import options_of
 from shoal.mixing._protocol import Context, Traits
 from shoal.systems.shared.quorum_rounds import until
+from shoal.tensors.finite import finite
 from shoal.utils import registry
-from shoal.utils.finite import finite
 
 ASK = "ad-ask"
 MEAN = "ad-mean"

@@ -20,12 +20,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from shoal.planners._collectives import per_byte_s
-from shoal.planners._driver import best_plan
-from shoal.planners._estimate import Estimator
-from shoal.planners._links import busy_seconds
 from shoal.planners._protocol import Draft, Problem, Score
-from shoal.planners._search import Search
+from shoal.planners.costs.collectives import per_byte_s
+from shoal.planners.costs.estimate import Estimator
+from shoal.planners.costs.links import busy_seconds
+from shoal.planners.search.driver import best_plan
+from shoal.planners.search.local_search import Search
 from shoal.systems.shared.gpu_groups import machines
 from shoal.systems.shared.pooled_stages import Pool, Pooled, Pooling, ways
 from shoal.utils.registry import NoOptions

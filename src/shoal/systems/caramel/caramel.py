@@ -39,7 +39,7 @@ from shoal.mixing._base import options_of
 from shoal.mixing._protocol import Context
 from shoal.mixing._two_hops import ordered_sum
 from shoal.mixing.all_reduce import AllReduce
-from shoal.planners._collectives import best_piece_count
+from shoal.planners.costs.collectives import best_piece_count
 from shoal.utils import registry
 
 USUAL_UNIT = 32 << 10

@@ -33,7 +33,7 @@ from shoal.mixing._two_hops import ordered_sum
 from shoal.mixing.all_reduce import AllReduce
 from shoal.mixing.all_reduce import Options as CodedOptions
 from shoal.systems.pipe_sgd.pipe_sgd import PipeSGD
-from shoal.utils.finite import finite
+from shoal.tensors.finite import finite
 
 AGREED = "delayed.agreed"
 RATE = "delayed.rate"

@@ -17,13 +17,13 @@ from itertools import islice
 
 from pydantic import Field
 
-from shoal.planners._driver import fastest, rank
-from shoal.planners._estimate import Estimator
-from shoal.planners._grouping import groupings
-from shoal.planners._order import island_path
 from shoal.planners._protocol import Draft, Problem, Score, Stage
-from shoal.planners._search import JUDGED, Search
-from shoal.planners._state import Group, Pipe, alone
+from shoal.planners.costs.estimate import Estimator
+from shoal.planners.search.driver import fastest, rank
+from shoal.planners.search.grouping import groupings
+from shoal.planners.search.local_search import JUDGED, Search
+from shoal.planners.search.order import island_path
+from shoal.planners.search.state import Group, Pipe, alone
 from shoal.systems.dlplacer.placing import Placing
 from shoal.systems.shared.layer_units import units
 from shoal.utils import registry

@@ -23,9 +23,9 @@ from typing import Any
 import numpy as np
 
 from shoal.errors import UserError
-from shoal.planners._estimate import Estimator
 from shoal.planners._protocol import Stage
-from shoal.planners._stage_memory import ALL_AT_A_TIME
+from shoal.planners.costs.estimate import Estimator
+from shoal.planners.memory.stage_memory import ALL_AT_A_TIME
 from shoal.systems.shared.layer_units import Unit
 from shoal.utils.installation import install_command
 

@@ -18,12 +18,12 @@ from itertools import accumulate, pairwise
 from pydantic import Field
 
 from shoal.errors import UserError
-from shoal.planners._baseline import checked
-from shoal.planners._estimate import Estimator
-from shoal.planners._order import island_path
-from shoal.planners._partition import ROUNDING
 from shoal.planners._protocol import Draft, Problem, Score, Splits, Stage
-from shoal.planners._split import over
+from shoal.planners.costs.estimate import Estimator
+from shoal.planners.costs.partition import ROUNDING
+from shoal.planners.costs.split import over
+from shoal.planners.search.baseline import checked
+from shoal.planners.search.order import island_path
 from shoal.utils import registry, schema
 
 ROUNDS = 8

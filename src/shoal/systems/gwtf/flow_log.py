@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from torch import Tensor
 
 from shoal.core.world import Key, Payload, Peer
+from shoal.devices.gpu import Number
 from shoal.errors import PeerLost
 from shoal.runtime.step.stage_replicas import FlowPaths, Job
 from shoal.runtime.step.wire import Mask
-from shoal.utils.gpu import Number
 
 VALUE = "flow-value"
 GRADIENT = "flow-gradient"

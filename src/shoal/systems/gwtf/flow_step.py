@@ -25,6 +25,7 @@ from shoal.core.plan import Edge
 from shoal.core.priority_scheduler import PriorityScheduler, SlotPool
 from shoal.core.state import Block
 from shoal.core.world import Message, Payload, Peer, Tag, Task, Work, patiently
+from shoal.devices.gpu import Number, total
 from shoal.errors import Late, PeerLost
 from shoal.runtime.step.pipeline import Pipeline, Sending
 from shoal.runtime.step.stage import Stage
@@ -35,7 +36,6 @@ from shoal.systems.gwtf import control_messages
 from shoal.systems.gwtf.finding import flows_of
 from shoal.systems.gwtf.flow_log import GRADIENT, VALUE, ResultKey, StepLog, last_holder_lost
 from shoal.systems.gwtf.network import Flow
-from shoal.utils.gpu import Number, total
 
 WANT = "flow-want"
 DONE = "flow-done"

@@ -18,10 +18,10 @@ from shoal.core.graph import OpGraph
 from shoal.core.plan import split
 from shoal.errors import UserError
 from shoal.planners._assemble import edges_of
-from shoal.planners._baseline import checked
-from shoal.planners._driver import rank
-from shoal.planners._estimate import Estimator
 from shoal.planners._protocol import Draft, Problem, Score, Stage
+from shoal.planners.costs.estimate import Estimator
+from shoal.planners.search.baseline import checked
+from shoal.planners.search.driver import rank
 from shoal.utils import registry
 
 LEAST = 2

@@ -24,12 +24,12 @@ from typing import Literal
 
 from pydantic import Field
 
-from shoal.planners._driver import Cost, best_plan
-from shoal.planners._estimate import Estimator
-from shoal.planners._grouping import check_replicas, counts, groupings
 from shoal.planners._protocol import Draft, Problem, Score
-from shoal.planners._search import Search
-from shoal.planners._state import State, Team
+from shoal.planners.costs.estimate import Estimator
+from shoal.planners.search.driver import Cost, best_plan
+from shoal.planners.search.grouping import check_replicas, counts, groupings
+from shoal.planners.search.local_search import Search
+from shoal.planners.search.state import State, Team
 from shoal.systems.shared.gpu_groups import GpuGroup, Kind, boxes
 from shoal.utils import registry
 

@@ -29,14 +29,14 @@ from torch import Tensor
 from shoal.compress import parse
 from shoal.core.state import Block
 from shoal.core.world import Message, Owners, Payload, Peer, Tag, chunks, dense
+from shoal.devices.gpu import norm_in_float64
 from shoal.mixing._base import options_of
 from shoal.mixing._encoding import BucketCodec, CodecName, FeedbackOptions, split_tail, with_tail
 from shoal.mixing._protocol import Context
 from shoal.mixing._residuals import Residuals, step_number
 from shoal.mixing._two_hops import WORKER_RESIDUAL, PendingSends, two_hops
 from shoal.mixing.all_reduce import AllReduce
-from shoal.utils.finite import finite
-from shoal.utils.gpu import norm_in_float64
+from shoal.tensors.finite import finite
 
 
 class Options(FeedbackOptions):

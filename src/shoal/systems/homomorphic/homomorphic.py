@@ -30,8 +30,8 @@ from shoal.mixing._protocol import Context
 from shoal.mixing._residuals import Residuals, step_number
 from shoal.mixing._two_hops import WORKER_RESIDUAL, ordered_sum
 from shoal.mixing.all_reduce import AllReduce
+from shoal.tensors.finite import finite
 from shoal.utils import registry
-from shoal.utils.finite import finite
 
 INTEGERS = {8: torch.int8, 16: torch.int16, 32: torch.int32}
 

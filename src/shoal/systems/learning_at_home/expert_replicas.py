@@ -1,7 +1,7 @@
 """The layout of an elastic run with distributed experts.
 
-After a membership change the experts are placed first (`shoal.systems.learning_at_home.placement`). Replicated parameters are
-then transferred as in any elastic run.
+After a membership change the experts are placed first (`shoal.systems.learning_at_home.placement`). Replicated
+parameters are then transferred as in any elastic run.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from shoal.core.plan import Plan
 from shoal.core.state.packing import Packed, pack
 from shoal.core.state.transfer import State
 from shoal.core.world import Peer, Tag, Work, World
+from shoal.elastic.participant import Participant
+from shoal.elastic.replicas.layout import ReplicaLayout
+from shoal.elastic.replicas.recovery import Transition
 from shoal.errors import UserError
-from shoal.runtime.elastic.participant import Participant
-from shoal.runtime.elastic.replicas.layout import ReplicaLayout
-from shoal.runtime.elastic.replicas.recovery import Transition
 from shoal.runtime.step.setup import Parts
 from shoal.runtime.step.state_transfer import transfer
 from shoal.systems.learning_at_home.expert_trainer import expert_trainer

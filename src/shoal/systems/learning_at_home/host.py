@@ -22,7 +22,7 @@ from shoal.errors import BadMessage
 from shoal.optim import LearningRate
 from shoal.systems.learning_at_home.passage import Asked
 from shoal.systems.learning_at_home.placement import Name
-from shoal.utils.finite import finite
+from shoal.tensors.finite import finite
 
 ASK = "expert-ask"
 ANSWER = "expert-answer"

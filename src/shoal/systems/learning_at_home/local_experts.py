@@ -17,11 +17,11 @@ from shoal.core.state import Block, transfer
 from shoal.core.state.matrices import divide
 from shoal.core.state.packing import Packed, pack, unpack
 from shoal.core.world import Owners
+from shoal.devices.torch_private import own_parameters
 from shoal.runtime.step.state_transfer import Move
 from shoal.systems.learning_at_home.host import Expert
 from shoal.systems.learning_at_home.placement import Name
-from shoal.utils import placeholders
-from shoal.utils.torch_private import own_parameters
+from shoal.tensors import placeholders
 
 Optimizer = Callable[[nn.Parameter, bool], torch.optim.Optimizer]
 """Builds the optimizer of a flat parameter, with or without weight decay."""

@@ -19,11 +19,11 @@ from pydantic import Field
 from shoal.core.graph import OpGraph
 from shoal.core.plan import split
 from shoal.errors import UserError
-from shoal.planners._driver import fastest, rank
-from shoal.planners._estimate import Estimator
-from shoal.planners._grouping import micro_sizes
 from shoal.planners._protocol import Draft, Problem, Score
-from shoal.planners._state import Pipe, State
+from shoal.planners.costs.estimate import Estimator
+from shoal.planners.search.driver import fastest, rank
+from shoal.planners.search.grouping import micro_sizes
+from shoal.planners.search.state import Pipe, State
 from shoal.utils import registry
 
 most_devices = 64

@@ -19,8 +19,8 @@ from collections.abc import Callable
 from pydantic import Field
 
 from shoal.planners._candidates import best_of, tried
-from shoal.planners._experience import guesses
 from shoal.planners._protocol import Draft, Problem, Score
+from shoal.planners.costs.experience import guesses
 from shoal.utils import registry
 
 

@@ -23,7 +23,7 @@ from shoal.core.state import Block
 from shoal.core.world import Key
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing.all_reduce import AllReduce, Options
-from shoal.utils.finite import finite
+from shoal.tensors.finite import finite
 
 __all__ = ["Options", "PipeSGD"]
 

@@ -32,8 +32,8 @@ from shoal.core.world import Key, Tag, Work
 from shoal.mixing._base import BaseMixing, options_of
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._two_hops import ordered_sum
+from shoal.tensors.finite import finite
 from shoal.utils import registry
-from shoal.utils.finite import finite
 
 ERROR = "power.error"
 FACTOR = "power.factor"

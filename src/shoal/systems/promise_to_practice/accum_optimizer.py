@@ -1,4 +1,5 @@
-"""The implementation of AccumAdam and AccumAdamW; `shoal.systems.promise_to_practice.accum_adam` gives the update rule."""
+"""The implementation of AccumAdam and AccumAdamW; `shoal.systems.promise_to_practice.accum_adam` gives the update
+rule."""
 
 from __future__ import annotations
 

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from shoal.cluster import Cluster
-from shoal.planners._estimate import Estimator
-from shoal.planners._links import LinkCosts
-from shoal.planners._order import island_path, shortest_path
-from shoal.planners._state import Team
+from shoal.planners.costs.estimate import Estimator
+from shoal.planners.costs.links import LinkCosts
+from shoal.planners.search.order import island_path, shortest_path
+from shoal.planners.search.state import Team
 
 FEW = 48
 """Up to this many hosts, islands are detected from the links; beyond it, the cluster file's islands are used."""

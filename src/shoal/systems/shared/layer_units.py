@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from shoal.planners._chain import Chain
+from shoal.planners.costs.chain import Chain
 
 Unit = tuple[int, ...]
 """Ascending indices into ``graph.layers``."""

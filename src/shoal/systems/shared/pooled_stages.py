@@ -15,10 +15,10 @@ from itertools import groupby, pairwise
 import numpy as np
 
 from shoal.cluster import Cluster
-from shoal.planners._driver import Cost, descend
-from shoal.planners._partition import ROUNDING, partition
 from shoal.planners._protocol import Draft, Stage
-from shoal.planners._search import Search
+from shoal.planners.costs.partition import ROUNDING, partition
+from shoal.planners.search.driver import Cost, descend
+from shoal.planners.search.local_search import Search
 
 Pool = tuple[str, ...]
 Way = tuple[str, ...]

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from shoal.planners._collectives import per_byte_s
-from shoal.planners._search import Search
+from shoal.planners.costs.collectives import per_byte_s
+from shoal.planners.search.local_search import Search
 from shoal.systems.shared.pooled_stages import Pool
 from shoal.systems.tag.prior import SearchGraph
 

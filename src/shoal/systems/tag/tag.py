@@ -24,11 +24,11 @@ from typing import Literal
 import numpy as np
 from pydantic import Field
 
-from shoal.planners._driver import best_plan
-from shoal.planners._estimate import Estimator
-from shoal.planners._factors import with_factors
 from shoal.planners._protocol import Draft, Problem, Score
-from shoal.planners._search import Search
+from shoal.planners.costs.estimate import Estimator
+from shoal.planners.costs.factors import with_factors
+from shoal.planners.search.driver import best_plan
+from shoal.planners.search.local_search import Search
 from shoal.systems.shared.gpu_groups import machines
 from shoal.systems.shared.layer_units import units
 from shoal.systems.shared.pooled_stages import Pool, Pooled, Pooling

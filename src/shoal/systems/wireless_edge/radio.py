@@ -1,4 +1,5 @@
-"""Batch sizes and channel shares that maximise the learning efficiency of `shoal.systems.wireless_edge.wireless_edge`."""
+"""Batch sizes and channel shares that maximise the learning efficiency of
+`shoal.systems.wireless_edge.wireless_edge`."""
 
 from __future__ import annotations
 

@@ -20,10 +20,10 @@ from itertools import combinations
 from pydantic import Field
 
 from shoal.errors import UserError
-from shoal.planners._driver import best_plan
-from shoal.planners._estimate import Estimator
 from shoal.planners._protocol import Draft, Problem, Score
-from shoal.planners._search import Search
+from shoal.planners.costs.estimate import Estimator
+from shoal.planners.search.driver import best_plan
+from shoal.planners.search.local_search import Search
 from shoal.systems.shared.gpu_groups import machines
 from shoal.systems.shared.pooled_stages import Pool, Pooled, Pooling
 from shoal.utils import registry

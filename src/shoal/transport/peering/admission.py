@@ -17,12 +17,12 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 import shoal
 from shoal.core.world import Peer
+from shoal.hub.pieces import Artifact
 from shoal.transport.peering._protocol import Admitted, Refused
 from shoal.transport.peering.invitation import Invitation, Pass, RunCredentials
 from shoal.transport.peering.keys import fits, key_part
 from shoal.transport.peering.organisers import Organisers, SignedOrders
 from shoal.utils.installation import full_version
-from shoal.utils.pieces import Artifact
 from shoal.utils.text import clock, printable
 
 SPEAKS = 1

@@ -24,14 +24,14 @@ import torch
 
 from shoal.core.world import Payload, Peer, Tag
 from shoal.errors import PeerLost, ShoalError, UserError
+from shoal.hub.pieces import PIECE_BYTES, Artifact, open_range, pieces_of
+from shoal.hub.transfer_rate import DownloadStatus
 from shoal.transport import Frame
 from shoal.transport.frame import flat_bytes, view
 from shoal.transport.peering.piece_requests import OVERDUE_S, WINDOW, Download, Mirror, Put
 from shoal.utils import system
-from shoal.utils.pieces import PIECE_BYTES, Artifact, open_range, pieces_of
 from shoal.utils.text import size as spoken
 from shoal.utils.text import stopwatch
-from shoal.utils.transfer_rate import DownloadStatus
 
 PATIENCE_S = 30.0
 """Time limit for one request, and for waiting after every member has left."""

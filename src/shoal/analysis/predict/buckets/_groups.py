@@ -8,7 +8,7 @@ from collections.abc import Hashable, Iterable, Sequence
 from shoal.analysis.predict.buckets._backtrack import State
 from shoal.core.plan import BlockSpec, Plan
 from shoal.core.state.layout import block_bytes, join_blocks
-from shoal.planners._collectives import HANDLING_S, best_piece_count
+from shoal.planners.costs.collectives import HANDLING_S, best_piece_count
 from shoal.utils import registry
 
 

@@ -33,7 +33,7 @@ from shoal.core.fusion import allows_fusion, block_kinds, can_compile
 from shoal.core.plan import Plan
 from shoal.job import AUTO, Job
 from shoal.planners import planning
-from shoal.planners._fusion import fused
+from shoal.planners.costs.fusion import fused
 
 TRANSFER_BYTE_S = 1e-9
 """One core's time for a byte that an all-reduce sends or receives over plain TCP (``benchmarks/transfer_cpu.py``)."""

@@ -14,8 +14,8 @@ from shoal.analysis.report.measured import logs_of
 from shoal.analysis.report.page.content import Told, club_in, history_of, predicted, put_together, revise
 from shoal.analysis.steps import StepTable
 from shoal.errors import UserError
-from shoal.runtime.processes.log_reader import LASTING
-from shoal.runtime.processes.logs import SESSION
+from shoal.processes.log_reader import LASTING
+from shoal.processes.logs import SESSION
 from shoal.runtime.worker import RunFolder
 
 MOST_SPANS = 24_000

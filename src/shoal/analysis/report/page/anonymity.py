@@ -12,9 +12,9 @@ from typing import Any
 from xml.etree.ElementTree import Element
 
 from shoal.analysis.report.page.content import Told
-from shoal.runtime.roster.credentials import NetworkFolder
+from shoal.hub.local_paths import without_paths
+from shoal.roster.credentials import NetworkFolder
 from shoal.transport.peering.keys import key_part
-from shoal.utils.local_paths import without_paths
 
 SHORTEST_HOST = 4
 """A shorter name would also match ordinary words and units."""

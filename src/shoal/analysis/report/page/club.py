@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from xml.etree.ElementTree import Element
 
 from shoal.analysis.report.page.element import cell, note, tag
-from shoal.runtime.roster.club import ClubMember
+from shoal.roster.club import ClubMember
 from shoal.utils.text import Bar, size
 
 UNKNOWN = "–"

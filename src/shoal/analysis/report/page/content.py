@@ -28,10 +28,10 @@ from shoal.analysis.steps import StepTable
 from shoal.cluster import Cluster, Link
 from shoal.core.plan import Prediction
 from shoal.errors import ShoalError, UserError
-from shoal.runtime.preparation.prepare import Prepared
-from shoal.runtime.processes.log_reader import LASTING, Logs
-from shoal.runtime.roster.club import ClubMember, club_members
-from shoal.runtime.roster.credentials import NetworkFolder
+from shoal.preparation.prepare import Prepared
+from shoal.processes.log_reader import LASTING, Logs
+from shoal.roster.club import ClubMember, club_members
+from shoal.roster.credentials import NetworkFolder
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event, Span
 

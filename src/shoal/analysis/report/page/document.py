@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 from xml.etree.ElementTree import Element
 
-from shoal.analysis.evaluation import results
 from shoal.analysis.report.members import MOST_LISTED
 from shoal.analysis.report.page import sections
 from shoal.analysis.report.page.anonymity import Anonymiser
@@ -33,7 +32,8 @@ from shoal.analysis.report.summary import data_rows
 from shoal.analysis.report.tables import cause_table
 from shoal.analysis.report.task_metrics import examples_in, label_of
 from shoal.core.tasks import described_task
-from shoal.runtime.export import task_scores
+from shoal.evaluation import results
+from shoal.export import task_scores
 from shoal.runtime.worker import RunFolder
 from shoal.utils.files import check_output, write_whole
 from shoal.utils.text import Table, nats, plural, printable

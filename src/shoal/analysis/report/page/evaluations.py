@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from xml.etree.ElementTree import Element
 
-from shoal.analysis.evaluation.results import Evaluation
 from shoal.analysis.report.page.element import note, table, tag
+from shoal.evaluation.results import Evaluation
 from shoal.utils.text import Table
 
 

@@ -10,7 +10,7 @@ from shoal.analysis.explain.graph import Piece
 from shoal.analysis.explain.recorded import Recorded
 from shoal.analysis.report.page.content import Why
 from shoal.analysis.report.page.element import tag
-from shoal.runtime.members.time_accounting import BACKGROUND
+from shoal.club.time_accounting import BACKGROUND
 from shoal.utils.text import clock
 from shoal.utils.trace import Span
 

@@ -14,7 +14,7 @@ from shoal.analysis.report.page.islands import between_islands
 from shoal.analysis.report.tables import share_bar
 from shoal.core.state.checkpoint import committed
 from shoal.core.tasks import described_task
-from shoal.runtime.processes.log_reader import UNKNOWN as NOT_STORED
+from shoal.processes.log_reader import UNKNOWN as NOT_STORED
 from shoal.utils.text import MOST_NAMES, Bar, Table, clock, names, nats, plural, size, stopwatch
 
 MOST_ROWS = 100

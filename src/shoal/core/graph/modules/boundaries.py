@@ -22,7 +22,7 @@ from shoal.core.graph.loss import Loss, total_and_weight
 from shoal.core.graph.modules.recording import Argument, Recording, Section
 from shoal.core.graph.spans import Cuts, Interval
 from shoal.errors import UserError
-from shoal.utils.copies import unchanged
+from shoal.tensors.copies import unchanged
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -19,11 +19,8 @@ import torch
 from torch import Tensor, nn
 
 from shoal.core.graph.spans import Span
-from shoal.errors import UserError
-from shoal.utils.copies import deep_copy
-from shoal.utils.gpu import in_turn
-from shoal.utils.tensors import is_stand_in, stand_in
-from shoal.utils.torch_private import (
+from shoal.devices.gpu import in_turn
+from shoal.devices.torch_private import (
     new_fake_mode,
     non_persistent_buffers,
     own_buffers,
@@ -35,7 +32,10 @@ from shoal.utils.torch_private import (
     view_base,
     without_dispatch_modes,
 )
-from shoal.utils.transformers_private import experts_implementation, set_experts_implementation
+from shoal.errors import UserError
+from shoal.hub.transformers_private import experts_implementation, set_experts_implementation
+from shoal.tensors.copies import deep_copy
+from shoal.tensors.storage import is_stand_in, stand_in
 
 _KEPT_SHAPES = 1024
 _CONFIRMATIONS = 3

@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from shoal.core.graph import fake_tensors
 from shoal.core.graph.loss import Loss, total_and_weight
 from shoal.core.graph.opgraph import LinearMap
-from shoal.models.compact import is_transposed
-from shoal.utils.copies import unchanged
+from shoal.models.frozen.compact import is_transposed
+from shoal.tensors.copies import unchanged
 
 Note = Callable[[Tensor, Tensor], None]
 """Takes the factors x [..., columns] and g [..., rows] of the gradient ``gᵀ x`` of a weight [rows, columns]."""

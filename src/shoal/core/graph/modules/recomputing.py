@@ -17,7 +17,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from shoal.core.graph.layers import repeated
-from shoal.utils.torch_private import own_buffers
+from shoal.devices.torch_private import own_buffers
 
 Forward = Callable[..., Any]
 

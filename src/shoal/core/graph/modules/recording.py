@@ -18,8 +18,8 @@ from torch import Tensor, nn
 
 from shoal.core.graph.counting import FlopCount, tensors_in
 from shoal.core.graph.live_bytes import LiveBytes
-from shoal.utils.tensors import source_of
-from shoal.utils.torch_private import current_node, next_node_number, node_number, schema_of, tree_leaves
+from shoal.devices.torch_private import current_node, next_node_number, node_number, schema_of, tree_leaves
+from shoal.tensors.storage import source_of
 
 _SHAPE_ONLY = frozenset(
     {"empty_like", "zeros_like", "ones_like", "full_like", "rand_like", "randn_like"}

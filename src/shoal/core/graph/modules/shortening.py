@@ -10,8 +10,8 @@ from itertools import groupby
 from torch import nn
 
 from shoal.core.graph.layers import repeated
+from shoal.devices.torch_private import own_children
 from shoal.errors import UserError
-from shoal.utils.torch_private import own_children
 
 KEPT = 3
 """The blocks from which a pass is extrapolated: the first, one that stands for those in the middle, and the last."""

@@ -27,7 +27,7 @@ from shoal.core.graph.operators.export import PREFIX, Loss
 from shoal.core.graph.operators.opaque import WholeLoss, WholeModule
 from shoal.core.graph.operators.trace import PerSample, Shaped, Trace
 from shoal.errors import UserError
-from shoal.utils.copies import deep_copy
+from shoal.tensors.copies import deep_copy
 
 KEY = "plan.layers"
 TOLERANCE = 1e-4

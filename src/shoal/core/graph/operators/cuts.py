@@ -16,7 +16,7 @@ import torch
 from torch import fx
 
 from shoal.core.graph.operators import trace
-from shoal.utils.torch_private import OpOverload
+from shoal.devices.torch_private import OpOverload
 
 _SAMPLES = 1_000_003
 """A prime, so that sizes that depend on the number of samples differ from all others."""

@@ -12,8 +12,8 @@ from torch import Tensor, fx, nn
 from torch.export import Dim, ExportedProgram
 
 from shoal.core.graph.loss import Loss, total_and_weight
+from shoal.devices.torch_private import ASSERT_TENSOR_METADATA
 from shoal.errors import UserError
-from shoal.utils.torch_private import ASSERT_TENSOR_METADATA
 
 ALTERNATIVES = (
     'name the modules that it applies in sequence: plan.layers = ["embed", "blocks.*", "head"], '

@@ -17,7 +17,7 @@ from torch import Tensor, fx, nn
 from shoal.core.graph.counting import FlopCount, tensors_in
 from shoal.core.graph.operators.opaque import Opaque
 from shoal.core.graph.operators.trace import ATTENTION, PerSample, Size, Trace, base_name, written_by
-from shoal.utils.torch_private import new_fake_mode, storage_id
+from shoal.devices.torch_private import new_fake_mode, storage_id
 
 SAMPLES = 4
 LINEAR = "linear"

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from shoal.core.graph.loss import Loss, total_and_weight
 from shoal.core.graph.operators.export import weight_tensor
 from shoal.errors import UserError
-from shoal.utils.copies import deep_copy
+from shoal.tensors.copies import deep_copy
 
 
 class Opaque(ABC):

@@ -22,8 +22,8 @@ from shoal.core.graph.operators.cuts import LOSS, SUM, Coarser, Cut, Whole, rela
 from shoal.core.graph.operators.splitting import needed_by
 from shoal.core.graph.operators.trace import Trace
 from shoal.core.graph.opgraph import ITEM_BYTES, Cost, Join, OpGraph, Region, Shared, Value
-from shoal.utils.tensors import is_dense
-from shoal.utils.torch_private import OpOverload
+from shoal.devices.torch_private import OpOverload
+from shoal.tensors.storage import is_dense
 
 _SEEDS = ("linear", "addmm", "conv1d", "conv2d", "conv3d", "embedding")
 _DRAWING = ("dropout", trace.ATTENTION)

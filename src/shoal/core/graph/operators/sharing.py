@@ -14,7 +14,7 @@ from torch import Tensor
 
 from shoal.core.graph.operators.cuts import Cut
 from shoal.core.graph.operators.opaque import Opaque
-from shoal.utils.torch_private import SAFE_SOFTMAX
+from shoal.devices.torch_private import SAFE_SOFTMAX
 
 
 class Piece(NamedTuple):

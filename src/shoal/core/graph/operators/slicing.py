@@ -6,10 +6,10 @@ from collections.abc import Collection
 
 from torch import nn
 
-from shoal.utils import placeholders, slices
-from shoal.utils.slices import Slice
-from shoal.utils.tensors import is_base_weight, mark_base_weight
-from shoal.utils.torch_private import own_children, own_parameters, set_own_tables
+from shoal.devices.torch_private import own_children, own_parameters, set_own_tables
+from shoal.tensors import placeholders, slices
+from shoal.tensors.slices import Slice
+from shoal.tensors.storage import is_base_weight, mark_base_weight
 
 
 def sliced[M: nn.Module](model: M, names: Collection[str]) -> M:

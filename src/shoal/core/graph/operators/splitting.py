@@ -21,7 +21,7 @@ from typing import Any
 
 from shoal.core.graph.opgraph import ITEM_BYTES, Op, OpGraph, Region, Shared, Value, grouped, kind_of
 from shoal.errors import UserError
-from shoal.utils.slices import Slice, whole
+from shoal.tensors.slices import Slice, whole
 
 KEY = "plan.splits"
 Splits = Mapping[str, tuple[int, ...]]

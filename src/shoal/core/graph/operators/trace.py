@@ -19,8 +19,8 @@ from torch.export import ExportedProgram
 
 from shoal.core.graph.operators.export import PREFIX
 from shoal.core.graph.operators.opaque import Opaque
+from shoal.devices.torch_private import OpOverload, schema_of
 from shoal.errors import UserError
-from shoal.utils.torch_private import OpOverload, schema_of
 
 TRAINING_ARGUMENT = {"batch_norm": 5, "instance_norm": 5}
 """Operators that write running statistics (arguments 3 and 4) where this argument is true; no schema says so."""

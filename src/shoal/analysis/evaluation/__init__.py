@@ -1,1 +1,0 @@
-"""``shoal evaluate``: how well the base model and the trained one answer, or classify, data with known answers."""

@@ -1,0 +1,2 @@
+"""The analytic cost model with which planners search: `estimate` is its entry point. Simulated step times come from
+`shoal.simulation`."""

@@ -1,1 +1,0 @@
-"""The layout in which every member holds the whole model: methods and their prices, lineages and agreed weights."""

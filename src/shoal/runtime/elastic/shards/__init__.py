@@ -1,1 +1,0 @@
-"""How the shards of a corpus reach the members of an elastic run."""

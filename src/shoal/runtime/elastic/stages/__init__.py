@@ -1,1 +1,0 @@
-"""The layout in which members pool their memory: cuts, resharding and replicated checkpoints."""

@@ -1,1 +1,0 @@
-"""Exports of a trained model from a run's checkpoint."""

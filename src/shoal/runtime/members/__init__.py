@@ -1,1 +1,0 @@
-"""The launcher's side of an elastic run: hosting, joining, relaying and the files that members exchange."""

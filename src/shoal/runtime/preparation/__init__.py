@@ -1,1 +1,0 @@
-"""From a command's arguments to a run folder with a validated job, cluster and plan."""

@@ -1,1 +1,0 @@
-"""Chooses the job of ``shoal pretrain``: the scaling rules, the tokenizer, and the settings that follow from them."""

@@ -1,1 +1,0 @@
-"""Workers that another launcher starts, such as torchrun or srun."""

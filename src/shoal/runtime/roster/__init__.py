@@ -1,1 +1,0 @@
-"""What a machine records about the members of an elastic run: their credentials, machines and time breakdowns."""

@@ -1,1 +1,0 @@
-"""Operations through torch.distributed (Gloo or NCCL), issued in one order on all peers."""
