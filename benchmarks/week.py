@@ -114,7 +114,7 @@ def club_of(members: int, days: int, seed: int) -> Club:
     recipe = recipe_for(given, scaling.shape_for(PARAMETERS))
     expected = [named_card(name, key="card") for name in EXPECTED[: max(2, members // 5)]]
     with resolution.resolving(), warnings.catch_warnings(action="ignore", category=Notice):
-        recipe = dial.filling(time_s, recipe, Predicted(expected, UPLINK_BYTES_PER_S)(given, recipe))
+        recipe = dial.fit_steps_to_time(time_s, recipe, Predicted(expected, UPLINK_BYTES_PER_S)(given, recipe))
         homes = Homes(stand_in(given, recipe), UPLINK_BYTES_PER_S)
         alone = {card: homes.alone(card, homes.job.model.adapt.frozen) for card in cards.values()}
 

@@ -183,7 +183,7 @@ def test_a_member_that_was_named_before_it_was_cut_off_is_set_aside_soon_after_i
 @pytest.mark.parametrize("is_vetted", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_a_faulty_host_that_gets_further_alone_does_not_replace_the_model(make_job, monkeypatch, is_vetted):
     if not is_vetted:
-        monkeypatch.setattr(ReplicaLayout, "vetted", lambda layout, reports: reports)
+        monkeypatch.setattr(ReplicaLayout, "mask_suspect_reports", lambda layout, reports: reports)
     Fault(A, "rate", 1000, at=1.5).inject(monkeypatch)
     cluster = homes(4, SLOW_MERGES, speed={0: 4})
     played = train(make_job(*UNWATCHED, "run.steps=64"), cluster, Partition(((A,),), 0.8, 1.8))

@@ -8,7 +8,7 @@ from runtime.worker.test_adaptive import RUN, SLOW, plan_of
 from shoal.core.state.best import Best
 from shoal.data import Drawn, Leases
 from shoal.elastic.decision import Role, decide
-from shoal.elastic.replicas.doubts import vetted
+from shoal.elastic.replicas.doubts import mask_suspect_reports
 from shoal.elastic.replicas.faulty import seniority
 from shoal.elastic.replicas.member_state import NEW, MemberState, plan_recovery
 from shoal.elastic.replicas.rules import ReplicaRules
@@ -110,7 +110,11 @@ def gone_on(reports, peers, line, done):
 
 
 def doubted(reports):
-    return [peer for peer, report in vetted(reports).items() if report.held.is_doubted or report.faults.has_strayed]
+    return [
+        peer
+        for peer, report in mask_suspect_reports(reports).items()
+        if report.held.is_doubted or report.faults.has_strayed
+    ]
 
 
 @pytest.mark.parametrize(
@@ -142,11 +146,13 @@ def test_doubt_needs_two_votes_and_never_falls_on_a_majority(reports):
 
 def test_of_two_a_doubted_member_is_not_the_one_that_is_trusted(reports):
     pair = changed({A: reports[A], B: reports[B]}, [A, B], faults=Faults(is_judge=True, doubted=(A,)))
-    assert seniority(vetted(pair), PEERS) == (B, A)
+    assert seniority(mask_suspect_reports(pair), PEERS) == (B, A)
 
 
 def test_a_doubted_member_is_left_out_of_the_average_when_deltas_end(reports):
-    states = {peer: report.held for peer, report in vetted(with_losses(reports, 9.0, 3.0, 3.0, 3.0)).items()}
+    states = {
+        peer: report.held for peer, report in mask_suspect_reports(with_losses(reports, 9.0, 3.0, 3.0, 3.0)).items()
+    }
     moves = plan_recovery(states, [1] * len(states[A].met)).transfers
     assert {move.to for move in moves} == {*PEERS}
     assert all(move.senders == dict.fromkeys([B, C, D], 1 / 3) for move in moves)
@@ -159,8 +165,8 @@ def test_a_member_that_has_strayed_gives_up_its_lead_and_its_evaluations(rules, 
         reports = gone_on(reports, [B, C, D], "together", done=42)
     reports = changed(reports, [A], progress=MemberProgress(best=Best(step=80, evaluated=88, losses={})))
     assert decide(reports, None, rules).step == 90
-    assert decide(vetted(reports), None, rules).step == reports[B].held.done
-    assert agreed_best(vetted(reports)) is None
+    assert decide(mask_suspect_reports(reports), None, rules).step == reports[B].held.done
+    assert agreed_best(mask_suspect_reports(reports)) is None
 
 
 def test_a_somewhat_higher_loss_does_not_cost_the_work_done_while_the_others_were_away(reports):
@@ -171,5 +177,5 @@ def test_a_somewhat_higher_loss_does_not_cost_the_work_done_while_the_others_wer
 
 def test_it_remains_a_stray_on_standby_but_not_without_a_member_that_has_trained_lately(reports):
     reports = changed(gone_on(reports, [A], "alone", done=90), [A], faults=Faults(has_strayed=True))
-    assert vetted(reports)[A].held.line == NEW
-    assert vetted(changed(reports, [B, C, D], faults=Faults()))[A].held.line == "alone"
+    assert mask_suspect_reports(reports)[A].held.line == NEW
+    assert mask_suspect_reports(changed(reports, [B, C, D], faults=Faults()))[A].held.line == "alone"

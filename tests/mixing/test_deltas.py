@@ -14,7 +14,7 @@ from shoal.errors import BadMessage, Late
 from shoal.mixing import adaptive
 from shoal.mixing.deltas import flat_range
 from shoal.mixing.deltas.group_rule import lr_factor
-from shoal.mixing.deltas.orthogonalisation import flattened
+from shoal.mixing.deltas.orthogonalisation import orthogonalised
 from shoal.mixing.deltas.owners import bundle_of, chunks_of, piece_of
 from shoal.mixing.deltas.undo_log import Corrections
 from shoal.simulation.virtual.faults import Leave
@@ -91,7 +91,7 @@ def expected_parameters(problem, samples, machines, options, steps, has_matrix=F
             if has_owners:
                 tile = whole_rows(cut) if has_matrix else []
                 if len(tile):
-                    update[tile] = flattened(torch.from_numpy(update[tile])[None])[0].numpy()
+                    update[tile] = orthogonalised(torch.from_numpy(update[tile])[None])[0].numpy()
                 velocity[cut] = options.momentum * velocity[cut] + update
                 wanted = update + options.momentum * velocity[cut] + residual[cut]
                 update = signs_of(wanted)
@@ -145,7 +145,7 @@ def test_streamed_deltas_follow_their_update_rule(samples, machines, options):
 
 
 @pytest.mark.parametrize(("period", "all_weights"), [(1, True), (4, True), (4, False)])
-def test_the_owner_flattens_the_mean_and_members_train_ahead(period, all_weights):
+def test_the_owner_orthogonalises_the_mean_and_members_train_ahead(period, all_weights):
     samples = (2, 1, 3, 2)
     machines = (0, 1, 2, 2)
     problem = Problem(len(samples), equal_start=True)

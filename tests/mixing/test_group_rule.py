@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from shoal.mixing.deltas.group_rule import (
-    FLATTENED_MUON_DECAY,
+    MUON_DECAY_AMPLIFICATION,
     effective_members,
     follows_rule,
     inner_options,
@@ -76,7 +76,7 @@ def test_a_member_keeps_one_machines_weight_decay_and_the_samples_in_its_second_
     momentum = outer_momentum(members=8, period=10, rounds=1e6)
     inner = inner_options(muon, momentum, parts=8)
     outer_rate = lr_factor(1, 8, momentum) / (1 - momentum)
-    assert inner["weight_decay"] * outer_rate * FLATTENED_MUON_DECAY == pytest.approx(0.1)
+    assert inner["weight_decay"] * outer_rate * MUON_DECAY_AMPLIFICATION == pytest.approx(0.1)
     assert inner["head_factor"] == pytest.approx(2.4)
     assert inner["embedding_factor"] * outer_rate == pytest.approx(14.0)
     assert vector_lr_factor(muon, parts=8) * outer_rate == pytest.approx(1.0)

@@ -1,4 +1,4 @@
-"""The flattening of an owner's mean delta, against the singular value decomposition."""
+"""The orthogonalisation of an owner's mean delta, against the singular value decomposition."""
 
 import random
 from functools import partial
@@ -18,9 +18,9 @@ from shoal.mixing.deltas.orthogonalisation import (
     FLOPS_SHARE,
     LONGEST_SIDE,
     Tiles,
-    flattened,
     flops_per_element,
     longest_side,
+    orthogonalised,
     tiles_of,
 )
 from shoal.optim.muon import Muon
@@ -51,7 +51,7 @@ def test_a_tile_keeps_its_directions_and_gets_twice_its_norm_in_about_equal_sing
     torch.manual_seed(0)
     left, _, right = torch.linalg.svd(torch.randn(shape), full_matrices=False)
     tile = scale * left * torch.logspace(0, -2, min(shape)) @ right
-    (flat,) = flattened(tile[None])
+    (flat,) = orthogonalised(tile[None])
     values = left.T @ flat @ right.T / scale
     torch.testing.assert_close(values, values.diag().diag(), rtol=0, atol=1e-4)
     assert 0 < values.diag().max() < 1.8 * values.diag().min()
@@ -59,7 +59,7 @@ def test_a_tile_keeps_its_directions_and_gets_twice_its_norm_in_about_equal_sing
 
 
 def test_a_tile_that_has_not_moved_stays_zero():
-    assert not flattened(torch.zeros(1, 4, 8)).any()
+    assert not orthogonalised(torch.zeros(1, 4, 8)).any()
 
 
 @pytest.mark.parametrize("is_tied", [False, True])
@@ -70,12 +70,12 @@ def test_only_the_weights_of_linear_layers_change(is_tied):
     blocks = buckets_of(model)
     before = {name: p.detach().clone() for name, p in model.named_parameters()}
     values = torch.cat([block.x.detach() for block in blocks])
-    Tiles(whole(blocks), LONGEST_SIDE, 32).flatten(values, CPU)
+    Tiles(whole(blocks), LONGEST_SIDE, 32).orthogonalise(values, CPU)
     for block, part in zip(blocks, whole(blocks).split(values), strict=True):
         block.step(part, 0.0)
     for name, p in model.named_parameters():
         is_linear = name in ("1.weight", "3.weight", "4.weight", "5.weight", "6.weight")
-        torch.testing.assert_close(p.detach(), flattened(before[name][None])[0] if is_linear else before[name])
+        torch.testing.assert_close(p.detach(), orthogonalised(before[name][None])[0] if is_linear else before[name])
 
 
 @pytest.mark.parametrize(("period", "gain"), [(1, 2.0), (4, 2.0), (8, 2.52), (64, 2.7)])
@@ -84,7 +84,7 @@ def test_only_the_gain_of_muons_matrices_rises_with_the_period(period, gain):
     blocks = buckets_of(model, partial(Muon, lr=0.1, weight_decay=0.0, momentum=0.9, betas=(0.9, 0.99), eps=1e-8))
     before = {name: float(p.detach().norm()) for name, p in model.named_parameters()}
     values = torch.cat([block.x.detach() for block in blocks])
-    Tiles(whole(blocks), LONGEST_SIDE, period).flatten(values, CPU)
+    Tiles(whole(blocks), LONGEST_SIDE, period).orthogonalise(values, CPU)
     for block, part in zip(blocks, whole(blocks).split(values), strict=True):
         block.x.detach().copy_(part)
     gains = [float(model[k].weight.detach().norm()) / before[f"{k}.weight"] for k in range(7)]
@@ -117,7 +117,7 @@ def test_the_modelled_flops_are_those_of_whole_matrices():
     blocks = buckets_of(model)
     chunk = whole(blocks)
     with FlopCounterMode(display=False) as counter:
-        Tiles(chunk, LONGEST_SIDE, 1).flatten(torch.randn(chunk.numel), CPU)
+        Tiles(chunk, LONGEST_SIDE, 1).orthogonalise(torch.randn(chunk.numel), CPU)
     modelled = flops_per_element(block.spec for block in blocks) * chunk.numel
     assert modelled == pytest.approx(counter.get_total_flops(), rel=0.02)
 
@@ -127,7 +127,7 @@ def test_small_batches_get_tiles_that_cost_a_small_share_of_their_passes(tokens)
     blocks = buckets_of(nn.Sequential(nn.Linear(256, 256, bias=False), nn.Linear(256, 1, bias=False)))
     chunk = whole(blocks)
     with FlopCounterMode(display=False) as counter:
-        Tiles(chunk, longest_side(6 * tokens), 1).flatten(torch.randn(chunk.numel), CPU)
+        Tiles(chunk, longest_side(6 * tokens), 1).orthogonalise(torch.randn(chunk.numel), CPU)
     assert 0.5 < counter.get_total_flops() / (FLOPS_SHARE * 6 * tokens * chunk.numel) <= 1
 
 
@@ -143,6 +143,6 @@ def test_an_owners_steps_do_not_wait_for_its_outer_step():
     model = nn.Linear(192, 192, bias=False)
     fast = {"latency": 1e-6, "bandwidth": 1e12, "memory_bandwidth": 1e12}
     plain_s, _ = seconds(momentum=0.0)
-    flattened_s, outer_s = seconds(momentum=0.5)
+    orthogonalised_s, outer_s = seconds(momentum=0.5)
     assert outer_s > plain_s / 12  # longer than a pass
-    assert flattened_s == pytest.approx(plain_s, rel=0.01)
+    assert orthogonalised_s == pytest.approx(plain_s, rel=0.01)

@@ -84,7 +84,7 @@ def test_the_size_fits_the_time_although_small_models_use_a_device_badly(time_s:
     parameters = dial.parameters_for(time_s, given(), step_time, vocab=None, tokens=None)
     recipe = recipe_for(given(), scaling.shape_for(parameters))
     step_s = step_time(given(), recipe)
-    filled = dial.filling(time_s, recipe, step_s)
+    filled = dial.fit_steps_to_time(time_s, recipe, step_s)
     assert dial.run_seconds(filled.steps, step_s) == pytest.approx(time_s, rel=0.01)
     assert filled.tokens == pytest.approx(recipe.tokens, rel=0.5)
 

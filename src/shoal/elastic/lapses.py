@@ -14,7 +14,7 @@ from shoal.core.world import Members, Peer
 
 Intervals = Mapping[Peer, Mapping[Peer, float]]
 """Member → another one that it keeps losing → the mean seconds between two lapses."""
-RECENT = 4
+KEPT_LAPSES = 4
 """The number of a member's latest lapses that are remembered."""
 STEADY_INTERVALS = 3.0
 """A member is steady again after this many of its mean intervals without a lapse."""
@@ -41,7 +41,7 @@ class Lapses:
         present = {*members.peers} - {*members.bypassed}
         blamed = set[Peer]() if members.bypassed else self._blamed  # a bypass aborts attempts in the leader's name
         for peer in self._present - (present - blamed):
-            self._times.setdefault(peer, deque(maxlen=RECENT)).append(now)
+            self._times.setdefault(peer, deque(maxlen=KEPT_LAPSES)).append(now)
         self._present = present
         self._blamed = set()
         self._reported = {}

@@ -150,7 +150,7 @@ class ElasticLayout[HeldT, OrderT](ABC):
         """`reports` with each member's `addendum`."""
         return reports
 
-    def vetted(self, reports: Reports[HeldT]) -> Reports[HeldT]:
+    def mask_suspect_reports(self, reports: Reports[HeldT]) -> Reports[HeldT]:
         """`reports` without what a faulty member may have spoilt. All members must get the same result."""
         return reports
 

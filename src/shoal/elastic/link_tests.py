@@ -23,9 +23,10 @@ CHANGED = 2.0
 PATH_CHANGED = 3.0
 """That factor for a slow path. It was timed beside the rounds that had queued up on it, perhaps at half its speed."""
 LATE = 1.1
-RECENT = 4
+WATCHED_STEPS = 4
 LATE_STEPS = 3
-"""All links are tested if `LATE_STEPS` of the `RECENT` steps have waited, and taken `LATE` times their forecast."""
+"""All links are tested if `LATE_STEPS` of the `WATCHED_STEPS` steps have waited, and taken `LATE` times their
+forecast."""
 SWEEP_SHARE = 0.02
 MAX_SWEEP_BACKOFF = 16
 """Such tests take at most this share of an uplink. It halves with each of an epoch's tests, down by this factor."""
@@ -45,7 +46,7 @@ class LastingDelay:
     def __init__(self, step_s: float, links: int) -> None:
         self._step_s = step_s
         self._pause_s = links * PING_S / SWEEP_SHARE
-        self._late = deque[bool](maxlen=RECENT)
+        self._late = deque[bool](maxlen=WATCHED_STEPS)
         self._backoff = 1
         self._due_at = 0.0
 

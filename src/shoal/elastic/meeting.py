@@ -56,8 +56,8 @@ class EpochMeeting[HeldT, OrderT]:
         self._world = without_bypassed(layout.meeting_world)
 
     async def reports(self, own: MemberReport[HeldT]) -> Reports[HeldT]:
-        """All members' vetted reports, with their links measured."""
-        return self._layout.vetted(await self._complete_reports(own))
+        """All members' reports, masked where suspect, with their links measured."""
+        return self._layout.mask_suspect_reports(await self._complete_reports(own))
 
     async def _complete_reports(self, own: MemberReport[HeldT]) -> Reports[HeldT]:
         layout = self._layout

@@ -58,9 +58,9 @@ PROBE_STEPS = 1.5
 OVERDUE_SHARE = 0.25
 OVERDUE_S = 0.25
 """A step is overdue after its usual time, this share of it, and these seconds."""
-RECENT = 4
+WATCHED_STEPS = 4
 SLOW_STEPS = 2
-"""The links are measured again if they have delayed this many of the `RECENT` steps."""
+"""The links are measured again if they have delayed this many of the `WATCHED_STEPS` steps."""
 MOST_BURSTS = 3
 """The number of links that a member tests while its uplink is full. More bursts would themselves delay the steps."""
 FASTER = 50.0
@@ -110,7 +110,7 @@ class Monitor:
         self._tested_at = 0.0
         self._could_gain: bool | None = None
         self._behind_slow_paths: list[Peer] = []
-        self._delayed = deque[bool](maxlen=RECENT)
+        self._delayed = deque[bool](maxlen=WATCHED_STEPS)
         self._lasting_delay = LastingDelay(0.0, 0)
         self._durations = deque[float](maxlen=SLOW_STEPS)
         """The durations of the latest steps; 0.0 for one that a link has delayed."""

@@ -14,7 +14,7 @@ from shoal.cluster.pass_cost import PassCost
 from shoal.elastic.pace import PaceMeter
 from shoal.elastic.reports import Compute
 
-RECENT = 9
+KEPT_TIMINGS = 9
 """The number of latest steps whose median time gives the speed."""
 SUDDEN = 3.0
 """A member has slowed down suddenly if a step takes this many times too long."""
@@ -32,14 +32,14 @@ class SpeedMeter:
     """Estimates one member's speed from its timings, over all epochs."""
 
     def __init__(self) -> None:
-        self._recent = deque[_Timing](maxlen=RECENT)
+        self._recent = deque[_Timing](maxlen=KEPT_TIMINGS)
         self.pass_cost: PassCost | None = None
         """The cost model of a pass; None if a pass has no notable fixed cost, or if that has not been measured."""
         self.has_compared_sizes = False
         """Whether `pass_cost` has been measured."""
         self.is_overdue = False
         """Whether the passes of a step of this epoch have taken far too long."""
-        self.updates = deque[float](maxlen=RECENT)
+        self.updates = deque[float](maxlen=KEPT_TIMINGS)
         """The seconds of the latest updates."""
         self.steps = PaceMeter()
         """Of this epoch."""

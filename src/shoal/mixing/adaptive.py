@@ -27,9 +27,9 @@ signs and sends the signs of the update to all, so that a member's traffic does 
 are tiny, two steps' parts travel together. The update has Nesterov `momentum` μ, and the owner keeps what its signs
 miss:
 
-    d = flatten(m);  v <- μ v + d;  u = sign(d + μ v + what was missed)
+    d = orthogonalise(m);  v <- μ v + d;  u = sign(d + μ v + what was missed)
 
-Under momentum, `flatten` gives the owner's rows of each linear layer equal singular values, twice their root mean
+Under momentum, `orthogonalise` gives the owner's rows of each linear layer equal singular values, twice their root mean
 square. Under Muon that factor rises from 1 over nine periods, to as much as 2.7 if they are long, and to 1.5 for the
 head. Of what the signs miss, 80 % is kept outside those rows. With all weights the delay is at most three steps, and 40
 % is kept in them, except under Muon. Members train at a + μ v, where the agreed weights will be when their deltas

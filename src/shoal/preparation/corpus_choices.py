@@ -25,7 +25,7 @@ from shoal.data.tasks.fields import LABELS
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.model import NEXT_TOKEN
-from shoal.preparation.data_contents import Choices, Command, Contents, opened, shown
+from shoal.preparation.data_contents import Choices, Command, Contents, sample_record_files, shown
 from shoal.utils.text import plural
 
 SHARDS = "shards"
@@ -107,7 +107,7 @@ def samples_of(job: Job, *, with_files: bool) -> list[Sample]:
     if with_files and (local := local_files(job)):
         with warnings.catch_warnings(action="ignore", category=Notice):  # loading names what is left out
             paths = find_splits(local, None, job.base, held_out=0.0).train
-        samples += [Sample(file.name, file.records) for file in opened(paths, job)]
+        samples += [Sample(file.name, file.records) for file in sample_record_files(paths, job)]
     return samples
 
 

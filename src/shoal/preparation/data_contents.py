@@ -118,7 +118,7 @@ class Contents:
 
     def _refuse_both(self, tables: Sequence[Path], job: Job, data: Sequence[str], command: Command) -> None:
         """Raise a `UserError` with a command for the records and one for the texts, if `tables` have samples."""
-        usable = [file for file in opened(tables, job) if _has_samples(file)]
+        usable = [file for file in sample_record_files(tables, job) if _has_samples(file)]
         if not usable:
             return
         problem = f"it has records, such as {usable[0].name}, and plain text, such as {shown(self.texts[0])}"
@@ -135,8 +135,8 @@ def ambiguous(problem: str, readings: Mapping[str, str], *, key: str = "DATA") -
     return UserError(problem, key=key, hint=hint)
 
 
-def opened(paths: Sequence[Path], job: Job) -> list[SampledFile]:
-    """Those of the first few unlike files that have records."""
+def sample_record_files(paths: Sequence[Path], job: Job) -> list[SampledFile]:
+    """Open a few record files of different kinds, and read the first records of each. Empty ones are left out."""
     unlike = dict[str, Path]()
     for path in paths:
         if formats.reader(path) and not formats.is_metadata(path):

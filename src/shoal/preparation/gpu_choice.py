@@ -48,7 +48,7 @@ def choose_gpus(job: Job, workers: int | None, resources: Resources, fit: Fit) -
         Notice: for each card that is left out.
     """
     if may_choose(workers):
-        return _names(_Chooser(job, resources, fit).best(is_alone=workers == 1))
+        return _names(_Chooser(job, resources, fit).select(is_alone=workers == 1))
     gpus = Slot.here().gpus
     return _names(gpus[:workers]) if len(gpus) >= max(2, workers or 0) else ()
 
@@ -137,8 +137,8 @@ class _Chooser:
         self._gpus = Slot.here().gpus
         self._steps_s = dict[tuple[GpuInfo, ...], float]()
 
-    def best(self, *, is_alone: bool) -> list[GpuInfo]:
-        """The GPU that is fastest by itself, and those that help it unless it `is_alone`."""
+    def select(self, *, is_alone: bool) -> list[GpuInfo]:
+        """Select the fastest GPU, and any others that shorten the step. With `is_alone`, only the first is taken."""
         able = [gpu for gpu in self._gpus if self._step_s([gpu]) < math.inf]
         able.sort(key=lambda gpu: self._step_s([gpu]))
         best = team = able[:1]

@@ -29,7 +29,7 @@ from shoal.job import Job, published
 from shoal.job.model import NEXT_TOKEN
 from shoal.preparation import corpus_choices, model_kinds
 from shoal.preparation.corpus_choices import OTHER_ANSWERS, SHARDS
-from shoal.preparation.data_contents import Choices, Contents, SampledFile, ambiguous, opened, shown
+from shoal.preparation.data_contents import Choices, Contents, SampledFile, ambiguous, sample_record_files, shown
 from shoal.utils import toml
 from shoal.utils.system import command_line
 from shoal.utils.text import plural
@@ -195,7 +195,7 @@ def _listed(names: Sequence[str]) -> str:
 
 def _record_files(job: Job) -> list[SampledFile]:
     paths = find_splits(job.data.files, job.data.validation, job.base, held_out=0.0).train
-    return opened(paths, job)
+    return sample_record_files(paths, job)
 
 
 def _task(job: Job, invocation: Invocation, saved: str, files: Sequence[SampledFile]) -> str:

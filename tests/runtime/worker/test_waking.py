@@ -51,13 +51,13 @@ def lapses(peer: str, start: float, count: int) -> list[Fault]:
     return [Freeze(peer, start + 0.45 * number, 0.25) for number in range(count)]
 
 
-@pytest.mark.parametrize("recent", some([4, lineage.RECENT], 1))
+@pytest.mark.parametrize("recent", some([4, lineage.KEPT_LINEAGES], 1))
 @pytest.mark.parametrize("redial_s", [0.0, 0.4])
 def test_a_woken_member_does_not_change_the_result_after_many_epochs(
     make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch, recent: int, redial_s: float
 ) -> None:
     """While it sleeps, there are more of them than a report lists."""
-    monkeypatch.setattr(lineage, "RECENT", recent)
+    monkeypatch.setattr(lineage, "KEPT_LINEAGES", recent)
     count = 2 * recent // 3 + 1
     seconds = 0.45 * count + 0.5
     job = make_job(*LONG_RUN, MIXINGS["all-reduce"], f"run.steps={24 + 7 * count}")

@@ -55,8 +55,8 @@ class SteeredOptimizer:
         self._factors = {"lr": lr_factor, "weight_decay": decay_factor}
         self._drops_gradients = drops_gradients
 
-    def follow(self, step: int, own: Sequence[float], leading: Sequence[float]) -> None:
-        """Take the `leading` rates from now on, if this script's `own` rates at `step` were others."""
+    def adopt_rates(self, step: int, own: Sequence[float], leading: Sequence[float]) -> None:
+        """Adopt the leader's learning rates from now on, if this script's `own` differed from them at `step`."""
         pairs = zip(own, leading, strict=False)
         different = next((pair for pair in pairs if not math.isclose(*pair, rel_tol=RATE_TOLERANCE)), None)
         self._followed = () if different is None else leading

@@ -263,14 +263,14 @@ class SharedTraining:
             if reports and reports[0].head != own:
                 del self._awaited[earlier]
                 if own.rates and reports[0].head.rates:
-                    self.optimizer.follow(earlier, own.rates, reports[0].head.rates)
+                    self.optimizer.adopt_rates(earlier, own.rates, reports[0].head.rates)
                 if not self.is_host:
                     agreement.check_step(self._state, earlier, own, reports[0])
                 if reports[0].tensors:
                     self._state.take(reports[:1])
             elif len(reports) >= self._workers:
                 del self._awaited[earlier]
-                self.optimizer.follow(earlier, (), ())
+                self.optimizer.adopt_rates(earlier, (), ())
 
     def _announce(self, order: Order, micro_batches: MicroBatches) -> None:
         rows = self.rows

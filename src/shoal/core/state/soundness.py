@@ -25,7 +25,7 @@ WINDOW = 10
 """The least steps of a window."""
 MARGIN = 5
 """A model is sound once these further steps have had a usual loss, and half a window if that is more."""
-RECENT = 8
+KEPT_ENTRIES = 8
 """The windows from which the noise is estimated, and the spikes that are remembered."""
 LEVEL_WINDOWS = 3
 """The level is the median of so many windows."""
@@ -213,12 +213,12 @@ class Soundness:
         closed = closed._with_usual(mean)
         is_rising = self.lowest is not None and mean > min(near, (self.lowest + far) / 2)
         if self.spike:
-            closed = replace(closed, passed=(*self.passed, (self.sound, verified))[-RECENT:])
+            closed = replace(closed, passed=(*self.passed, (self.sound, verified))[-KEPT_ENTRIES:])
         return closed if is_rising else replace(closed, sound=verified)
 
     def _with_usual(self, loss: float) -> Soundness:
         """With the `loss` of a window outside a spike."""
-        losses = (*self.losses, loss)[-RECENT:]
+        losses = (*self.losses, loss)[-KEPT_ENTRIES:]
         level = median(losses[-LEVEL_WINDOWS:])
         lowest = level if self.lowest is None or len(losses) <= LEVEL_WINDOWS else min(level, self.lowest)
         return replace(self, start=None, losses=losses, lowest=lowest, spike=())

@@ -5,8 +5,9 @@ lineages merge or deltas end, and when one lineage goes on for all. Neither happ
 messages have lately exceeded their bounds, or whose training loss is far above that of most. The loss also shows a
 fault that has begun while nobody saw the member's deltas.
 
-A doubted member that has gone on without the sound ones has *strayed*, and takes their state like a joiner. While the
-others train, doubt costs a sound member only its unshared work, so it needs less evidence than setting one aside.
+A doubted member that has gone on without the sound ones has *diverged* (`Faults.has_strayed`), and takes their state
+like a joiner. While the others train, doubt costs a sound member only its unshared work, so it needs less evidence than
+setting one aside.
 """
 
 from __future__ import annotations
@@ -27,14 +28,13 @@ HIGHER_LOSS = 0.05
 """A training loss is far above another if it exceeds it by this share and this amount."""
 
 
-def vetted(reports: Reports[MemberState]) -> Reports[MemberState]:
-    """`reports`, with the doubted members marked, and without the state and the evaluations of those that have
-    strayed."""
+def mask_suspect_reports(reports: Reports[MemberState]) -> Reports[MemberState]:
+    """Mark the doubted members in `reports`, and remove the state and the evaluations of those that have diverged."""
     trained = {peer: report for peer, report in reports.items() if report.held.line != NEW}
     doubted = _doubted(trained)
     sound_lines = {line for peer, report in trained.items() if peer not in doubted for line in report.held.lines}
 
-    def vet(peer: Peer, report: MemberReport[MemberState]) -> MemberReport[MemberState]:
+    def mask(peer: Peer, report: MemberReport[MemberState]) -> MemberReport[MemberState]:
         has_strayed = peer in doubted and report.held.line not in sound_lines
         report = replace(report, faults=replace(report.faults, has_strayed=has_strayed))
         if has_strayed:
@@ -42,7 +42,7 @@ def vetted(reports: Reports[MemberState]) -> Reports[MemberState]:
             return replace(report, held=held, progress=replace(report.progress, best=None))
         return replace(report, held=replace(report.held, is_doubted=peer in doubted))
 
-    return {peer: vet(peer, report) for peer, report in reports.items()}
+    return {peer: mask(peer, report) for peer, report in reports.items()}
 
 
 def _doubted(reports: Reports[MemberState]) -> set[Peer]:

@@ -20,7 +20,7 @@ from shoal.elastic.layout import ElasticLayout, Idle, MemberContext
 from shoal.elastic.notices import LeaderNotice
 from shoal.elastic.participant import Participant
 from shoal.elastic.replicas.assignment import Assignment, recovery_of, settled
-from shoal.elastic.replicas.doubts import vetted
+from shoal.elastic.replicas.doubts import mask_suspect_reports
 from shoal.elastic.replicas.fault_watch import FaultWatch
 from shoal.elastic.replicas.final_model import rival_holders
 from shoal.elastic.replicas.forecast import ReplicaForecast
@@ -186,8 +186,8 @@ class ReplicaLayout(ElasticLayout[MemberState, Assignment]):
     def drawn_samples(self, reports: Reports[MemberState]) -> Leases:
         return plan_recovery(_held(reports), ()).leases
 
-    def vetted(self, reports: Reports[MemberState]) -> Reports[MemberState]:
-        return vetted(reports)
+    def mask_suspect_reports(self, reports: Reports[MemberState]) -> Reports[MemberState]:
+        return mask_suspect_reports(reports)
 
     def addendum(self, reports: Reports[MemberState]) -> MemberState | None:
         return self._lineage.addendum(_held(reports))

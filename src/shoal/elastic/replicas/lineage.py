@@ -25,7 +25,7 @@ KEY = "standing"
 """The key of the `LineageRecord` in the metadata of a member's shard."""
 RESUMED = "resumed"
 """The lineage ID for a checkpoint that records none."""
-RECENT = 64
+KEPT_LINEAGES = 64
 """The number of lineages that a report lists at first. A state records all its ancestors, but they are sent only if
 needed."""
 _RECORDS = TypeAdapter(LineageRecord)
@@ -38,7 +38,7 @@ def drawn_in(meta: Mapping[str, Any]) -> Drawn | None:
 
 def abridged(report: MemberState) -> MemberState:
     """`report` without the parts of its history that `Lineage.addendum` can supply."""
-    lines = dict([*report.lines.items()][-RECENT:])
+    lines = dict([*report.lines.items()][-KEPT_LINEAGES:])
     durations = {line: seconds for line, seconds in report.durations.items() if line in lines}
     return replace(report, lines=lines, durations=durations, starts={})
 
@@ -50,7 +50,7 @@ def ancestry_senders(reports: Mapping[Peer, MemberState]) -> list[Peer]:
         return []
     senders: dict[str, Peer] = {}
     for peer, report in sorted(reports.items()):
-        if len(report.lines) >= RECENT:
+        if len(report.lines) >= KEPT_LINEAGES:
             senders.setdefault(report.line, peer)
     return [*senders.values()]
 
@@ -122,14 +122,14 @@ class Lineage:
             line=name,
             lines=lines,
             durations={line: seconds for line, seconds in durations.items() if line in lines},
-            starts=dict([*earlier_starts, (name, recovery.leases)][-RECENT:]),
+            starts=dict([*earlier_starts, (name, recovery.leases)][-KEPT_LINEAGES:]),
             trunk=recovery.trunk or name,
             local=local,
             rounded_at=self.state.rounded_at,
             alone=recovery.alone,
             again=recovery.again,
             twice=recovery.twice,
-            dropped=recovery.dropped[-RECENT:],
+            dropped=recovery.dropped[-KEPT_LINEAGES:],
         )
 
     def forget(self) -> None:

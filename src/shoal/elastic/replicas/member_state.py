@@ -101,7 +101,7 @@ class MemberState(LineageRecord):
         is_host: its user waits for the result.
         has_own_data: no other member can train on its samples, so its work counts after any split.
         is_doubted: its own parameters are not averaged; see `shoal.elastic.replicas.doubts`.
-        refused: the lineage that it has reported, if it has strayed and counts as a joiner.
+        refused: the lineage that it has reported, if it has diverged and counts as a joiner.
         digests: name → digest of its job, data and model.
     """
 

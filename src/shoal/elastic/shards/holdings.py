@@ -179,7 +179,8 @@ class Holdings:
         return shards
 
     async def may_fetch(self, shards: Sequence[int], *, is_urgent: bool) -> bool:
-        """Whether to fetch `shards`. If they are not urgent, they may only take the place of used ones."""
+        """Evict shards if necessary, and return whether to fetch `shards`. Unless they are urgent, only used ones
+        go."""
         with suppress(OSError):
             if await self._on_disk(partial(self._cache.room.make, self._bytes(shards), is_urgent=False)):
                 return True

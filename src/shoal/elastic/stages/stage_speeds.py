@@ -14,7 +14,7 @@ from statistics import geometric_mean, median
 from typing import NamedTuple
 
 from shoal.core.world import Peer
-from shoal.elastic.speed import RECENT
+from shoal.elastic.speed import KEPT_TIMINGS
 from shoal.elastic.stages.machines import PoolMachine
 from shoal.elastic.stages.placement import Placement
 from shoal.runtime.step.batch_shares import DEAD_BAND
@@ -24,7 +24,7 @@ ESTIMATE_ERROR = 1.6
 when another thread shares its execution units."""
 LEAST_STEPS = 3
 LEAST_REPORTS = 3
-"""A speed is the median of the reports of the last `RECENT` steps, or else of this many."""
+"""A speed is the median of the reports of the last `KEPT_TIMINGS` steps, or else of this many."""
 NOISE = 0.36
 """Speeds are corrected if the stages' errors differ by `DEAD_BAND`, and by more than the noise of their mean. A single
 step's is `NOISE`."""
@@ -84,7 +84,7 @@ class StageTimes:
         factors = {peer: seconds / computing_s[peer] for peer, seconds in predicted_s.items()}
         usual = geometric_mean(factors.values())  # so that speeds stay comparable with a newcomer's estimate
         self._intervals.append(_Interval(step - before, {peer: factor / usual for peer, factor in factors.items()}))
-        while len(self._intervals) > LEAST_REPORTS and self._steps - self._intervals[0].steps >= RECENT:
+        while len(self._intervals) > LEAST_REPORTS and self._steps - self._intervals[0].steps >= KEPT_TIMINGS:
             self._intervals.popleft()
 
     @property

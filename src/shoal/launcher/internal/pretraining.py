@@ -24,7 +24,7 @@ from shoal.launcher.spec import UPLINK, Elastic, JobSource, LaunchSpec, Pretrain
 from shoal.preparation.choices.draft import Draft
 from shoal.preparation.pretraining import continuation, mixtures, phases
 from shoal.preparation.pretraining.choice import choose, typed_draft
-from shoal.preparation.pretraining.dial import Dial, StepTime, dial_of, filling, refusal, run_seconds
+from shoal.preparation.pretraining.dial import Dial, StepTime, dial_of, fit_steps_to_time, refusal, run_seconds
 from shoal.preparation.slots import Slot
 from shoal.preparation.stored_runs import Request
 from shoal.utils.text import count, plural, roughly
@@ -210,7 +210,9 @@ def _continued(
         if math.isinf(step_s):
             raise refusal(Draft(request.given.source), recipe, machines.step_time, step_s, None)
         if time_s is not None and not lengths:
-            request = continuation.with_length(request, filling(time_s, recipe, step_s).steps, "--time", source.time)
+            request = continuation.with_length(
+                request, fit_steps_to_time(time_s, recipe, step_s).steps, "--time", source.time
+            )
         steps_left = max(0, request.job.run.steps - request.steps_done)
         expectation = machines.expectation(run_seconds(steps_left, step_s))
     spec = with_stored_job(spec, request, emit)

@@ -119,7 +119,7 @@ class TwoHops(Exchange):
         self._chunks = cache(partial(chunks_of, weights=weights))
         self._duty: Task[Signs] | None = None
         """That for the latest round in which this worker owns a chunk."""
-        self.overlap = overlap_of(period, is_urgent=outer_step.flattens and mixing.context.all_weights)
+        self.overlap = overlap_of(period, is_urgent=outer_step.orthogonalises and mixing.context.all_weights)
         self.owners = len(weights)
         self.bundle = bundle_of(numel, period, len(weights))
 

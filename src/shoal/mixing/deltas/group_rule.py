@@ -14,7 +14,11 @@ momentum m supplies a factor 1 / (1 - m), its *memory* in rounds, and the inner 
 Momentum begins at zero, so a run of a few rounds attains only about 0.87 of its memory on average.
 
 Under outer momentum the inner optimizer forgets sooner, since the delays of two averages add up. With the
-flattened outer step, `inner_options` and `vector_lr_factor` also suit the rest of it to a member's part of the batch.
+orthogonalised outer step, `inner_options` and `vector_lr_factor` also suit the rest of it to a member's part of the
+batch.
+
+The constants are tuned on the loss of groups that train a miniature of 0.1 M parameters, in plain torch. Those for Muon
+had eight members and a period of 16. `benchmarks/all_weights_groups.py` confirms them with the workers' own code.
 """
 
 from __future__ import annotations
@@ -43,14 +47,13 @@ MOST_STRIDE = 16
 INNER_BETA = 0.5
 INNER_MUON_MOMENTUM = 0.8
 INNER_HEAD_FACTOR = 1.2
-"""Beside Muon, the head gets a little more of the inner rate, and less of the flattening's gain."""
+"""Beside Muon, the head gets a little more of the inner rate, and less of the outer gain."""
 UNDECAYED = 0.2
 """The share of the schedule's decay that Muon's members leave out. Their mean has removed that much noise already."""
 HIGHEST_SECOND_BETA = 0.999
-FLATTENED_DECAY = 2.5
-FLATTENED_MUON_DECAY = 5.0
-"""Flattening lengthens the weight decay in a delta about so many times. Muon's gain is larger, and its value is tuned
-on the loss of eight members of a miniature, as are its other constants here."""
+DECAY_AMPLIFICATION = 2.5
+MUON_DECAY_AMPLIFICATION = 5.0
+"""The factor by which the outer step amplifies weight decay, for AdamW and for Muon, whose gain is larger."""
 
 
 def is_adaptive_optimizer(optimizer: str | Optimizer) -> bool:
@@ -119,8 +122,8 @@ def inner_options(options: Mapping[str, Any], momentum: float, parts: float = 1)
     of so many `parts` of the batch, under this outer `momentum`.
 
     The second moment averages as many samples as on one machine. Weight decay has no noise, so neither the `gain` that
-    makes up for noise nor flattening may lengthen it. An embedding's raised rate loses that gain too, or the members
-    would drift apart. What Muon leaves to AdamW gets only the outer momentum.
+    makes up for noise nor orthogonalisation may lengthen it. An embedding's raised rate loses that gain too, or the
+    members would drift apart. What Muon leaves to AdamW gets only the outer momentum.
     """
     first, second = options["betas"]
     if _is_muon(options) and parts > 1:
@@ -130,8 +133,8 @@ def inner_options(options: Mapping[str, Any], momentum: float, parts: float = 1)
     if _is_muon(options):
         changed["momentum"] = min(options["momentum"], INNER_MUON_MOMENTUM) if momentum else options["momentum"]
     if "weight_decay" in options:
-        lengthening = FLATTENED_MUON_DECAY if _is_muon(options) else FLATTENED_DECAY
-        changed["weight_decay"] = options["weight_decay"] / (lengthening * gain(parts) if parts > 1 else 1)
+        amplification = MUON_DECAY_AMPLIFICATION if _is_muon(options) else DECAY_AMPLIFICATION
+        changed["weight_decay"] = options["weight_decay"] / (amplification * gain(parts) if parts > 1 else 1)
     if (factor := options.get("head_factor")) is not None:
         changed["head_factor"] = factor * (INNER_HEAD_FACTOR if parts > 1 else 1)
     if (factor := options.get("embedding_factor")) is not None:

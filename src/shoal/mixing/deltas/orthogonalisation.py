@@ -1,12 +1,12 @@
-"""Flattens the singular values of the linear layers' weights in an owner's mean delta.
+"""Orthogonalises the linear layers' weights in an owner's mean delta: it gives each equal singular values.
 
 A few directions dominate a mean delta. They limit the length of the outer step, because the members overshoot in them,
 while all other directions move too little. With equal singular values, the step can be longer in all of those.
 
-An owner has only its chunk, so it flattens *tiles*: whole rows of one matrix. The plain mean is kept for embeddings
-(even if tied to the head), for vectors, and for a row that the chunk cuts.
+An owner has only its chunk, so it orthogonalises *tiles*: whole rows of one matrix. The plain mean is kept for
+embeddings (even if tied to the head), for vectors, and for a row that the chunk cuts.
 
-Source: IsoLoCo (arXiv:2607.03011), which flattens whole hidden matrices.
+Source: IsoLoCo (arXiv:2607.03011), which orthogonalises whole hidden matrices.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ from shoal.mixing.deltas.pull import has_muon
 from shoal.optim.muon import ITERATION, ITERATIONS
 
 GAIN = 2.0
-"""The singular values become this multiple of their root mean square. The signs of an update keep 2 / π of that."""
+"""The singular values become this multiple of their root mean square. The signs of an update keep 2 / π of that.
+This gain and the next two are tuned on the loss of groups that train a miniature of 0.1 M parameters."""
 SHORT_PERIOD = 4
 LARGEST_GAIN = 2.7
 """Beyond a `SHORT_PERIOD`, the gain of Muon's matrices rises up to this."""
@@ -36,12 +37,12 @@ LEAST_SIDE = 16
 LONGEST_SIDE = 1024
 """The range of the limit on a tile's shorter side, to which the FLOPs per element are proportional."""
 FLOPS_SHARE = 0.05
-"""The FLOPs that flattening may take, as a share of those of the passes. Small batches therefore get smaller tiles."""
+"""The FLOPs that orthogonalisation may take, as a share of those of the passes. Small batches get smaller tiles."""
 TINY = 1e-30
 
 
 class Tile(NamedTuple):
-    """`start` is its first element in the chunk."""
+    """Rows of one matrix that are orthogonalised together. `start` is their first element in the chunk."""
 
     start: int
     rows: int
@@ -58,11 +59,11 @@ class Tiles:
         for start, rows, columns, gain in tiles_of(chunk, side, period):
             self._starts[rows, columns, gain].append(start)
 
-    def flatten(self, values: Tensor, device: torch.device, share: float = 1.0) -> None:
+    def orthogonalise(self, values: Tensor, device: torch.device, share: float = 1.0) -> None:
         """Tiles of one shape are computed together, on `device`. They get this `share` of their gain beyond 1."""
         for alike, gain in self._views(values):
-            flat = flattened(torch.stack(alike).to(device), 1 + share * (gain - 1))
-            copy_each(alike, [*flat.contiguous().to(values.device)])
+            equalised = orthogonalised(torch.stack(alike).to(device), 1 + share * (gain - 1))
+            copy_each(alike, [*equalised.contiguous().to(values.device)])
 
     def scale(self, values: Tensor, factor: float) -> None:
         for alike, _ in self._views(values):
@@ -91,23 +92,23 @@ def tiles_of(chunk: FlatRange, side: int, period: int) -> Iterator[Tile]:
     offset = 0
     other_gain = HEAD_GAIN if has_muon(chunk.blocks) else GAIN
     for block, cut in chunk.cuts.items():
-        orthogonalised = block.stepper.orthogonalised if block.stepper else ()
+        muon_matrices = block.stepper.orthogonalised if block.stepper else ()
         for start, rows, columns in block.matrices:
             first = max(0, -((start - cut.start) // columns))
             count = min(rows, (cut.stop - start) // columns) - first
             if count < 2:
                 continue
-            gain = muon_gain(period) if start in orthogonalised else other_gain
+            gain = muon_gain(period) if start in muon_matrices else other_gain
             parts = -(-count // side) if columns > side else 1
             for begin, end in pairwise(first + count * k // parts for k in range(parts + 1)):
                 yield Tile(offset + start - cut.start + begin * columns, end - begin, columns, gain)
         offset += cut.stop - cut.start
 
 
-def flattened(tiles: Tensor, gain: float = GAIN) -> Tensor:
+def orthogonalised(tiles: Tensor, gain: float = GAIN) -> Tensor:
     """`tiles` [count, rows, columns] with `gain` times their norms and about equal singular values."""
     if tiles.shape[1] > tiles.shape[2]:
-        return flattened(tiles.mT, gain).mT
+        return orthogonalised(tiles.mT, gain).mT
     a, b, c = ITERATION  # as in `muon.orthogonal`, which takes one matrix and needs bfloat16
     norms = _norms(tiles)
     x = tiles / norms
@@ -118,7 +119,7 @@ def flattened(tiles: Tensor, gain: float = GAIN) -> Tensor:
 
 
 def flops_per_element(specs: Iterable[BlockSpec], side: int = LONGEST_SIDE) -> float:
-    """An upper bound on the FLOPs per element of flattening these buckets. It counts embeddings, and full tiles."""
+    """An upper bound on the FLOPs per element of these buckets' outer step. It counts embeddings, and full tiles."""
     flops = 0.0
     numel = 0
     for piece in (piece for spec in specs for piece in spec.slices):

@@ -1,6 +1,6 @@
-"""The outer step of streamed deltas: Nesterov momentum on the flattened mean delta of a chunk, sent as signs.
+"""The outer step of streamed deltas: Nesterov momentum on the orthogonalised mean delta of a chunk, sent as signs.
 
-    d = flatten(mean);  v <- m v + d;  update = d + m v
+    d = orthogonalise(mean);  v <- m v + d;  update = d + m v
 
 Only a chunk's owner knows d and v. Every member estimates v from the updates, by solving for it:
 
@@ -37,11 +37,12 @@ VELOCITY = "adaptive.velocity"
 """The key of the estimate of v in `Block.mixing_state`. It may differ between members."""
 KEPT = 0.8
 KEPT_IN_TILES = 0.4
-"""The share of the residual that the flattened step keeps, outside its tiles and in them. An adapter's tiles keep none:
-its updates are a step later already, and would overshoot at the highest useful rates. Nor do those of Muon."""
+"""The share of the residual that the orthogonalised step keeps, outside its tiles and in them. An adapter's tiles keep
+none: its updates are a step later already, and would overshoot at the highest useful rates. Nor do those of Muon. Both
+shares, and the next constant, are tuned like those of `shoal.mixing.deltas.group_rule`."""
 RISING_PERIODS = 9
-"""Under Muon, the gain of flattening rises from 1 over a run's first periods. The members' early steps agree, so their
-mean is long already."""
+"""Under Muon, the gain of orthogonalisation rises from 1 over a run's first periods. The members' early steps agree, so
+their mean is long already."""
 
 
 class OuterStep:
@@ -53,7 +54,7 @@ class OuterStep:
     def __init__(self, context: Context, momentum: float, period: int) -> None:
         self._momentum = momentum
         self._device = context.world.device
-        self.flattens = momentum > 0
+        self.orthogonalises = momentum > 0
         self._estimate_rate = 1 / (1 + momentum)
         is_muon = has_muon(context.blocks)
         self._kept_in_tiles = KEPT_IN_TILES if context.all_weights and not is_muon else 0.0
@@ -61,7 +62,7 @@ class OuterStep:
         self._period = period
         self._side = longest_side(period * context.pass_flops)
         specs = [block.spec for block in context.blocks]
-        self.flops_per_element = flops_per_element(specs, self._side) if self.flattens else 0.0
+        self.flops_per_element = flops_per_element(specs, self._side) if self.orthogonalises else 0.0
         self._velocities: dict[int, Tensor] = {}
         self._residuals: dict[int, Tensor] = {}
         """The first element of an own chunk → its exact v, and its residual."""
@@ -90,7 +91,7 @@ class OuterStep:
         tiles = None
         if self._has_momentum(t):
             tiles = Tiles(chunk, self._side, self._period)
-            tiles.flatten(mean, self._device, t / self._rising_steps if t < self._rising_steps else 1.0)
+            tiles.orthogonalise(mean, self._device, t / self._rising_steps if t < self._rising_steps else 1.0)
             velocity = chunk.loaded(self._velocities[chunk.start]).mul_(self._momentum).add_(mean)
             mean.add_(velocity, alpha=self._momentum)
         if (residual := self._residuals.pop(chunk.start, None)) is not None:

@@ -32,8 +32,8 @@ def overlap_of(period: int, *, is_urgent: bool = False) -> int:
     Each hop gets `OVERLAP`, since it waits for the slowest of many members, but both no more than a period.
 
     Args:
-        is_urgent: the update gets one step less. That pays for the flattened step on all weights. Adapters lose little
-            from the delay, and need that step for their records' unequal lengths.
+        is_urgent: the update gets one step less. That pays for the orthogonalised step on all weights. Adapters lose
+            little from the delay, and need that step for their records' unequal lengths.
     """
     return max(min(2 * OVERLAP - is_urgent, period), OVERLAP)
 

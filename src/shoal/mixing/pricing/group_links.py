@@ -41,7 +41,7 @@ class Sizes:
         return self._known[codec]
 
     @cached_property
-    def flattening_flops(self) -> float:
+    def orthogonalisation_flops(self) -> float:
         """Of one outer step on all buckets, with the largest tiles."""
         return flops_per_element(self.blocks) * self.numel
 

@@ -33,7 +33,8 @@ FEWEST_ROUNDS = 32
 """The periods that are tried, and those that a group with outer momentum also tries if they leave it so many rounds."""
 LOSSY_MARGIN = 1.03
 LOCAL_MARGIN = 1.1
-"""The gains for which exact gradients, and equal replicas, are given up."""
+"""The gains for which exact gradients, and equal replicas, are given up. The second is about the median error of
+the prices in `shoal.mixing.pricing.loss_costs`."""
 LONG_MARGIN = 1.1
 """The further gain for `LONG_PERIODS`, whose prices rest on few runs. One slow member does not justify them."""
 LINK_LOAD = 0.9
@@ -310,11 +311,11 @@ class Deltas(Method):
         return 0.0
 
     def _outer_step_s(self, group: Group) -> float:
-        """The time in which an owner flattens its chunk of a round. It shares its device with the passes."""
+        """The time in which an owner orthogonalises its chunk of a round. It shares its device with the passes."""
         if not self.momentum:
             return 0.0
         share = max(self.owners.values()) / sum(self.owners.values()) if self.owners else 1 / group.network.heads.count
-        largest_tiles_s = group.sizes.flattening_flops / self.period * group.network.flop_s
+        largest_tiles_s = group.sizes.orthogonalisation_flops / self.period * group.network.flop_s
         return share * min(largest_tiles_s, FLOPS_SHARE * group.compute_s * group.network.heads.count)
 
     def _is_chunked(self, machines: int) -> bool:

@@ -158,7 +158,7 @@ def _further_recipe(
             most = min(max(1, MOST_PASSES - each.passes_before) * each.tokens / each.share for each in sources)
             for _ in range(2):  # the batch follows the length, and a step's time follows the batch
                 step_s = _acceptable_step_s(draft, recipe, dial, step_time, hosted=hosted)
-                recipe = dials.filling(dial.time_s or dials.DEFAULT_TIME_S, recipe, step_s)
+                recipe = dials.fit_steps_to_time(dial.time_s or dials.DEFAULT_TIME_S, recipe, step_s)
                 tokens = recipe.tokens if dial.time_s else min(most, recipe.tokens)
                 recipe = with_batch(recipe_for(draft, shape, tokens))
         step_s = _acceptable_step_s(draft, recipe, dial, step_time, hosted=hosted)

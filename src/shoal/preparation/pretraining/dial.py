@@ -141,10 +141,10 @@ def _highest_rung(fits: Callable[[float], bool], most: float) -> float:
 
 
 def filled(time_s: float, given: Draft, recipe: Recipe, step_time: StepTime, step_s: float) -> tuple[Recipe, float]:
-    """`filling`, and the time of a step then. A group's steps get cheaper in a longer run."""
+    """`fit_steps_to_time`, and the time of a step then. A group's steps get cheaper in a longer run."""
     for _ in range(ROUNDS):
         before = recipe.steps
-        recipe = filling(time_s, recipe, step_s)
+        recipe = fit_steps_to_time(time_s, recipe, step_s)
         if not isinstance(step_time, Prediction) or 1 / FILLED < recipe.steps / before < FILLED:
             break
         step_s = step_time(given, recipe)
@@ -190,8 +190,8 @@ def _size_text(parameters: float) -> str:
     return count(parameters).replace("G", "B")
 
 
-def filling(time_s: float, recipe: Recipe, step_s: float) -> Recipe:
-    """`recipe` with the steps that take `time_s`."""
+def fit_steps_to_time(time_s: float, recipe: Recipe, step_s: float) -> Recipe:
+    """Return `recipe` with as many steps of `step_s` as fit into `time_s`, beside its start and its evaluations."""
     return replace(recipe, steps=max(1, round(steps_within(time_s, step_s))))
 
 
