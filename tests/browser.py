@@ -57,6 +57,26 @@ class Browser:
             assert time.monotonic() < deadline, expression
             time.sleep(0.1)
 
+    def drag(self, selector: str, start: float, stop: float, *, clicks: int = 1) -> None:
+        """With the mouse, across the middle of an element, between two shares of its width."""
+        element = f"document.querySelector({selector!r})"
+        self.value(f"{element}.scrollIntoView({{block: 'center'}})")
+        box = self.value(f"{element}.getBoundingClientRect().toJSON()")
+        for kind, share in (("mousePressed", start), ("mouseMoved", stop), ("mouseReleased", stop)):
+            place = {"x": box["x"] + share * box["width"], "y": box["y"] + box["height"] / 2}
+            self._devtools("Input.dispatchMouseEvent", {"type": kind, "button": "left", "clickCount": clicks, **place})
+
+    def click(self, selector: str, *, clicks: int = 1) -> None:
+        self.drag(selector, 0.5, 0.5, clicks=clicks)
+
+    def type(self, text: str) -> None:
+        """Into the element that has the focus."""
+        self._devtools("Input.insertText", {"text": text})
+
+    def prefer(self, colour_scheme: str) -> None:
+        features = [{"name": "prefers-color-scheme", "value": colour_scheme}]
+        self._devtools("Emulation.setEmulatedMedia", {"features": features})
+
     def errors(self) -> list[str]:
         """Those in the console since the last call, such as exceptions and refused scripts."""
         entries = _post(f"{self._session}/se/log", {"type": "browser"})

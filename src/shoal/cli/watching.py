@@ -40,12 +40,16 @@ def watch(
     in the terminal unless --port is given. If the run has not started, the command waits for it.
     """
     from shoal.analysis.report.live.terminal import watch_text
-    from shoal.analysis.report.live.watching import await_run, watch_page
+    from shoal.analysis.report.live.watching import await_run, has_training_command, watch_page
     from shoal.analysis.report.measured import run_folder
 
     here = text or as_json or (port is None and not has_screen(os.environ))
     try:
-        follower = await_run(lambda: run_folder(run), tell=lambda waits: echo(waits, err=True))
+        follower = await_run(
+            lambda: run_folder(run),
+            tell=lambda waits: echo(waits, err=True),
+            is_coming=lambda: has_training_command(run),
+        )
         if here:
             _lower_priority()
             watch_text(follower, as_json=as_json)

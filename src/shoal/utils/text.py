@@ -57,6 +57,11 @@ def clock(seconds: float) -> str:
     return f"{seconds:.3g} s" if seconds < 59.95 else stopwatch(seconds)
 
 
+def short_decimals(text: str) -> str:
+    """``"top-k/0.8615384615384616/int8"`` → ``"top-k/0.862/int8"``. Only numbers with seven decimals or more change."""
+    return re.sub(r"(?<![\w.])\d\.\d{7,}", lambda number: f"{float(number[0]):.3g}", text)
+
+
 def clock_or_days(seconds: float) -> str:
     """As `clock`, but from two days on: ``"3.4 days"``, ``"16 days"``, ``"4.5 years"``."""
     if seconds < 2 * DAY_S:

@@ -318,6 +318,15 @@ def test_a_browser_draws_returns_and_resumes(folder: RunFolder, clock: Clock, tm
         assert browser.errors() == []
 
 
+def test_the_page_compares_the_loss_with_the_baselines_as_the_summary_does(folder: RunFolder, clock: Clock) -> None:
+    session = Session(folder, clock)
+    session.train(0, 60)
+    session.tell("eval", step=60, loss=2.5, baselines={"unigram": 3.25, "bigram": 2.25})
+    summary = session.end()
+    assert "not yet below the corpus's baseline: bigram 2.25" in summary.verdict
+    assert f"The held-out loss is {summary.verdict}." in text(gather(folder), "loss")
+
+
 def test_the_newest_total_is_followed(folder: RunFolder, clock: Clock) -> None:
     session = Session(folder, clock)
     follower = Follower(folder)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 import socket
+import subprocess
+import sys
 import threading
 import urllib.error
 import urllib.request
@@ -19,7 +21,7 @@ from shoal.analysis.report import Metrics
 from shoal.analysis.report.live.following import Follower
 from shoal.analysis.report.live.server import Server, allowed
 from shoal.analysis.report.live.shown import Shown
-from shoal.analysis.report.live.watching import await_run
+from shoal.analysis.report.live.watching import await_run, has_training_command
 from shoal.analysis.report.page.content import gather
 from shoal.analysis.report.page.document import charts, parts
 from shoal.errors import UserError
@@ -156,6 +158,23 @@ def test_a_run_that_is_not_there_is_waited_for(folder: RunFolder, monkeypatch: p
     monkeypatch.setattr("shoal.analysis.report.live.watching.BEGIN_S", 0.0)
     with pytest.raises(UserError, match="no such folder"):
         await_run(lambda: find(iter([missing])), tell=said.append)
+    answers = iter([missing] * 5 + [folder])
+    assert await_run(lambda: find(answers), tell=said.append, is_coming=lambda: True).folder == folder
+    assert sum("still running here" in text for text in said) == 1
+    monkeypatch.setattr("shoal.analysis.report.live.watching.PREPARING_S", 0.0)
+    with pytest.raises(UserError, match="no such folder"):
+        await_run(lambda: find(iter([missing])), tell=said.append, is_coming=lambda: True)
+
+
+def test_a_command_that_prepares_a_run_is_noticed(tmp_path: Path) -> None:
+    (project := tmp_path / "project").mkdir()
+    command = [sys.executable, "-S", "-c", "print(flush=True); input()", "shoal", "pretrain", "corpus"]
+    with subprocess.Popen(command, cwd=project, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout.readline()
+        found = [has_training_command(each / "runs" / "corpus") for each in (project, tmp_path)]
+        process.communicate(b"\n", timeout=60)
+    assert found == [True, False]
+    assert not has_training_command(project / "runs" / "corpus")
 
 
 # ------------------------------------------------------------------------------------------------- what is told anew

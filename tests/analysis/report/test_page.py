@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from browser import chromium
 from shoal.analysis.explain.explanation import explain
 from shoal.analysis.report.explaining import explanation_lines
 from shoal.analysis.report.page.charts import kept
@@ -231,7 +232,7 @@ def test_who_came_left_and_was_lost_is_told(folder: RunFolder) -> None:
     with folder.spans("a").open("a") as file:
         file.write('{"lane":"send","name":"x","start":6.1,"stop":6.2,"args":{"to":"node-c","bytes":5000,"step":6}}\n')
     page = page_of(folder)
-    assert "node-c joined" in page.text and "peer node-c, step 8, why silent" in page.text
+    assert "node-c joined" in page.text and "8\na, b\nnode-c was lost: silent" in page.text
     assert "elsewhere" in page.text and "5 kB" in page.text
 
 
@@ -391,6 +392,64 @@ def test_memory_above_the_plan_is_named_on_the_page_and_in_the_summary(folder: R
     for text in ("\n".join(summary.lines()), page.text):
         assert "b used 5 GB, more than the planned 4 GB" in text and "a used" not in text
     assert page.text.count("above the plan") == 1
+
+
+def test_events_are_sentences_with_rounded_numbers(folder: RunFolder) -> None:
+    routine = {"at": 3.0, "kind": "interlude", "activity": "saving", "seconds": 0.0003433220003898896}
+    codecs = {"at": 4.0, "kind": "codecs", "step": 3, "codecs": {"a>b": "top-k/0.8615384615384616/int8"}}
+    unknown = {"at": 5.0, "kind": "allocation", "seconds": 0.0003433220003898896, "error": 0.123456789}
+    logged(folder, 30, routine, codecs, unknown)
+    events = page_of(folder).text.partition("Other events")[2].partition("Settings")[0]
+    assert "The codecs between stages changed: a>b top-k/0.862/int8" in events
+    assert "allocation: seconds 343 us, error 0.123" in events
+    assert "interlude" not in events
+
+
+def slowed(folder: RunFolder, step: int, extra_s: float) -> None:
+    """Prolong the messages of one of the `logged` steps."""
+    for peer in ("a", "b"):
+        for path, keys in ((folder.events(peer), ("at",)), (folder.spans(peer), ("start", "stop"))):
+            lines = [json.loads(line) for line in path.read_text().splitlines()]
+            write(
+                path, [line | {key: line[key] + extra_s * (line[key] > step + 0.5) for key in keys} for line in lines]
+            )
+
+
+@pytest.mark.system
+def test_the_timeline_zooms_and_leads_to_the_slowest_step(folder: RunFolder, tmp_path: Path) -> None:
+    logged(folder, 100)
+    slowed(folder, 11, 4.0)
+    picture = ".lanes[data-shown]"
+    with chromium(tmp_path / "profile") as browser:
+
+        def labels(kind: str) -> list[str]:
+            return browser.value(f"[...document.querySelectorAll('{picture} .{kind}')].map(each => each.textContent)")
+
+        def box(kind: str) -> dict[str, float]:
+            return browser.value(f"document.querySelector('{picture} .{kind}').getBoundingClientRect().toJSON()")
+
+        browser.open(write_page(folder).as_uri(), width=1100)
+        assert labels("time")[:3] == ["0 s", "0.5 s", "1 s"]
+        assert len(labels("step")) == 4
+        assert box("send")["bottom"] <= box("wait")["top"] + 0.2
+        whole = box("both")["width"]
+
+        browser.click("[data-zoom=in]")
+        assert box("both")["width"] == pytest.approx(2 * whole, rel=0.01)
+        assert len(labels("step")) == 2
+        browser.click(picture, clicks=2)
+        assert box("both")["width"] == pytest.approx(whole, rel=0.01)
+
+        browser.drag(picture, 0.4, 0.5)
+        assert box("both")["width"] == pytest.approx(whole * 1000 / 109, rel=0.02)  # the names take 90 of 1,090
+        assert labels("time")[0] == "1.4 s"
+
+        assert browser.value("document.querySelector('[data-view=\"1\"]').innerText") == "slow: step 12, 5 s"
+        browser.click("[data-view='1']")
+        assert labels("step") == ["step 12"]
+        assert box("send")["width"] == pytest.approx(24 * box("both")["width"], rel=0.01)
+        assert "timeline.json" in browser.value("document.querySelector('.timeline').innerText")
+        assert browser.errors() == []
 
 
 def test_thinning_keeps_both_ends_and_every_peak() -> None:

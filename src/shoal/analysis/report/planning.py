@@ -61,7 +61,8 @@ def codec_lines(plan: Plan) -> list[str]:
     for link, name in plan.codecs.items():
         by_codec.setdefault(name, []).append(link.replace(">", " > "))
     parts = [
-        f"{name} on {', '.join(links[:LINKS])}" + f" and {len(links) - LINKS} more" * (len(links) > LINKS)
+        f"{text.short_decimals(name)} on {', '.join(links[:LINKS])}"
+        + f" and {len(links) - LINKS} more" * (len(links) > LINKS)
         for name, links in by_codec.items()
     ]
     return [f'lossy compression: {"; ".join(parts)} (compress = {{ name = "none" }} turns it off)'] if parts else []

@@ -35,7 +35,10 @@ from shoal.utils.text import count
 
 EVALUATIONS = 10
 """The most of a run."""
-EVALUATED_TOKENS = 2**18
+FEWEST_EVALUATIONS = 3
+EVALUATED_TOKENS = (2**18, 2**16, 2**14)
+"""A run takes the first size of which it can afford `FEWEST_EVALUATIONS`, so that its held-out loss is a curve. There
+are few sizes, so that runs of similar lengths are evaluated on the same text."""
 SAMPLE_TOKENS = 48
 
 
@@ -256,8 +259,11 @@ def _set_evaluations(draft: Draft, recipe: Recipe, sources: Sequence[mixtures.Us
         held_out = len(loading.load_corpus(job).held_out)
     if not held_out:
         return
-    windows = min(held_out, max(1, EVALUATED_TOKENS // recipe.window))
-    affordable = int(3 * dials.EVALUATION_SHARE * recipe.steps * recipe.batch / windows) - 1
+    budget = 3 * dials.EVALUATION_SHARE * recipe.steps * recipe.batch  # windows; a step costs three forward passes
+    sizes = [min(held_out, max(1, tokens // recipe.window)) for tokens in EVALUATED_TOKENS]
+    windows = next((size for size in sizes if budget / size >= FEWEST_EVALUATIONS + 1), sizes[-1])
+    # The shortest runs may spend twice the budget to reach the fewest evaluations.
+    affordable = max(int(budget / windows) - 1, min(FEWEST_EVALUATIONS, int(2 * budget / windows) - 1))
     period = math.ceil(recipe.steps / max(1, min(EVALUATIONS, affordable)))
     draft.default("run.eval_every", period, "steps between evaluations")
     draft.default("run.eval_batches", math.ceil(windows / job.batch.micro), "micro-batches of held-out text")

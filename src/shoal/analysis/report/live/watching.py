@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import count
+from pathlib import Path
+
+import psutil
 
 from shoal.analysis.report.live.following import Follower, News, has_begun
 from shoal.analysis.report.live.server import Server
@@ -14,6 +18,7 @@ from shoal.analysis.report.live.shown import Shown
 from shoal.analysis.report.page.document import OF_STEPS, charts, parts, title_of
 from shoal.errors import UserError
 from shoal.runtime.worker import RunFolder
+from shoal.utils.text import roughly
 
 LOOK_S, LOOK_CLOSELY_S = 1.0, 5.0
 """The least time between two polls, and between two analyses of the spans."""
@@ -27,19 +32,35 @@ LATEST_S, LATEST_CLOSELY_S = 4.0, 60.0
 BEGIN_S, POLL_S = 60.0, 0.25
 """How long to wait for a run that does not exist yet, and how often to check."""
 
+PREPARING_S = 6 * 3600.0
+"""The longest wait while a command is still preparing: it may download a model, or read a large corpus."""
 
-def await_run(find: Callable[[], RunFolder], *, tell: Callable[[str], None]) -> Follower:
+_TRAINING_COMMAND = re.compile(r"\bshoal(\.exe)? (pretrain|finetune|train|host|join|simulate)\b|shoal\.launcher\.child")
+
+
+def await_run(
+    find: Callable[[], RunFolder], *, tell: Callable[[str], None], is_coming: Callable[[], bool] = lambda: False
+) -> Follower:
     """A `Follower` of the run that `find` returns, once that run has begun.
 
     Args:
-        tell: called once with a message if there is a wait.
+        tell: called with a message when a wait begins, and when it is extended.
+        is_coming: whether a command may be preparing the run. It is asked every `BEGIN_S` seconds.
 
     Raises:
-        UserError: from `find`, if there is still no run after `BEGIN_S` seconds.
+        UserError: from `find`, if there is still no run at the end of the wait.
     """
-    until, announced = time.monotonic() + BEGIN_S, False
+    began = time.monotonic()
+    until = began + BEGIN_S
+    announced = is_extended = False
     while True:
         late = time.monotonic() >= until
+        if late and time.monotonic() < began + PREPARING_S and is_coming():
+            if not is_extended:
+                tell(f"a command is still running here: waiting for its run, for {roughly(PREPARING_S)} at most")
+            until = time.monotonic() + BEGIN_S
+            is_extended = True
+            late = False
         try:
             folder = find()
             if late or has_begun(folder):
@@ -53,6 +74,15 @@ def await_run(find: Callable[[], RunFolder], *, tell: Callable[[str], None]) -> 
             tell(f"{doing}: waiting for it to begin, for {BEGIN_S:g} s at most")
             announced = True
         time.sleep(POLL_S)
+
+
+def has_training_command(runs: Path) -> bool:
+    """Whether a command that trains is running in a folder that contains `runs`. It may not have created them yet."""
+    for process in psutil.process_iter(["cmdline", "cwd"]):
+        words, folder = process.info["cmdline"], process.info["cwd"]
+        if words and folder and _TRAINING_COMMAND.search(" ".join(words)) and runs.resolve().is_relative_to(folder):
+            return True
+    return False
 
 
 def looks(look: Callable[..., News]) -> Iterator[News]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import json
 import statistics
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,22 +22,18 @@ from shoal.analysis.report.journal import current_summary
 from shoal.analysis.report.measured import RUNNING, Measured, logs_of, summarise
 from shoal.analysis.report.memory import Excess, above_plan
 from shoal.analysis.report.metrics import Reported
+from shoal.analysis.report.page.events import Happening, unusual_events
 from shoal.analysis.report.page.membership import MembershipChange, membership_changes
 from shoal.analysis.steps import StepTable
 from shoal.cluster import Cluster, Link
 from shoal.core.plan import Prediction
 from shoal.errors import ShoalError, UserError
 from shoal.preparation.prepare import Prepared
-from shoal.processes.log_reader import LASTING, Logs
+from shoal.processes.log_reader import Logs
 from shoal.roster.club import ClubMember, club_members
 from shoal.roster.credentials import NetworkFolder
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event, Span
-
-ROUTINE = frozenset({"take", "digest", "decision", "step", "data", "start", "pace", "memory", "met", "peer-ended"})
-"""Events that every run has; the page does not list them."""
-SHOWN_ELSEWHERE = frozenset({"members", "epoch", "roles", "broken-off", *LASTING})
-"""Events that other sections present."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,16 +45,6 @@ class Flow:
     target: str
     nbytes: int
     use: float | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Happening:
-    """An event, and the workers that logged it."""
-
-    at: float
-    kind: str
-    who: tuple[str, ...]
-    fields: Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -265,7 +250,7 @@ def put_together(logs: Logs, steps: StepTable, history: History, prediction: Pre
         unplaced_bytes=unplaced,
         why=why,
         prediction=prediction,
-        happened=list(_happened(logs.events)),
+        happened=list(unusual_events(logs.events)),
         changes=membership_changes(logs.events),
         above_plan=above_plan(logs.prepared, measured.memory),
         epochs=Epochs(current=epochs[-1] if epochs else None, first_step=first, waiting=waiting_for(logs)),
@@ -341,14 +326,3 @@ def predicted(prepared: Prepared) -> Prediction | None:
         if prepared.plan.peers == prepared.workers:  # otherwise the plan is for other machines
             return at_once(prepared.job, prepared.cluster, prepared.plan)
     return None
-
-
-def _happened(logs: Mapping[str, Sequence[Event]]) -> Iterator[Happening]:
-    """In order of time. An event that several workers logged alike appears once, with the earliest time."""
-    found: dict[str, list[Event]] = {}
-    hidden = ROUTINE | SHOWN_ELSEWHERE
-    for event in sorted((e for events in logs.values() for e in events if e.kind not in hidden), key=lambda e: e.at):
-        found.setdefault(json.dumps([event.kind, event.fields], sort_keys=True, default=str), []).append(event)
-    for same in found.values():
-        who = tuple(dict.fromkeys(event.peer for event in same))
-        yield Happening(at=same[0].at, kind=same[0].kind, who=who, fields=same[0].fields)

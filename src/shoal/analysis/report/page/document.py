@@ -23,6 +23,7 @@ from shoal.analysis.report.page.club import club_section
 from shoal.analysis.report.page.content import Told, gather
 from shoal.analysis.report.page.element import data, html, note, table, tag
 from shoal.analysis.report.page.evaluations import evaluation_section
+from shoal.analysis.report.page.events import event_table
 from shoal.analysis.report.page.islands import draw_map
 from shoal.analysis.report.page.lanes import draw_lanes
 from shoal.analysis.report.page.membership import membership_table
@@ -39,6 +40,7 @@ from shoal.utils.files import check_output, write_whole
 from shoal.utils.text import Table, nats, plural, printable
 
 Charts = Mapping[str, dict[str, Any] | None]
+ZOOM_HELP = "Drag across a chart to zoom, and double-click to see all."
 
 
 def write_page(folder: RunFolder, out: Path | None = None) -> Path:
@@ -146,7 +148,9 @@ def _loss(told: Told) -> Element:
     if task.objective:
         return tag("div", *(_part(label_of(each).capitalize(), _chart(each.name)) for each in task.metrics))
     known = told.steps.with_loss or told.reported.training or told.held_out
-    return _part("Loss", _chart("loss") if known else note("This run has logged no losses."))
+    if not known:
+        return _part("Loss", note("This run has logged no losses."))
+    return _part("Loss", _chart("loss"), note(f"{sections.baseline_verdict(told)} {ZOOM_HELP}".lstrip()))
 
 
 def _course(told: Told) -> Element | None:
@@ -216,10 +220,7 @@ def _causes(told: Told) -> Element:
 
 
 def _lanes(told: Told) -> Element | None:
-    if isinstance(told.why, str):
-        return None
-    lanes, which = draw_lanes(told.why)
-    return _part(f"What each worker did, {which}", lanes)
+    return None if isinstance(told.why, str) else _part("What each worker did", draw_lanes(told.why, told.steps))
 
 
 def _links(told: Told) -> Element | None:
@@ -237,7 +238,7 @@ def _workers(told: Told) -> Element:
 
 
 def _happened(told: Told) -> Element | None:
-    return _part("Other events", sections.happened(told)) if told.happened else None
+    return _part("Other events", table(event_table(told.happened).first(sections.MOST_ROWS))) if told.happened else None
 
 
 def _sample(told: Told) -> Element | None:
@@ -303,7 +304,7 @@ OF_STEPS = ("head", "loss", "sources", "course", "accuracy", "club", "step", "sa
 
 @cache
 def _program(*, live: bool) -> str:
-    program = f"/*\n{_own('uplot/LICENSE')}*/\n{_own('uplot/uPlot.iife.min.js')}\n{_own('page.js')}"
+    program = f"/*\n{_own('uplot/LICENSE')}*/\n{_own('uplot/uPlot.iife.min.js')}\n{_own('page.js')}{_own('lanes.js')}"
     return program + _own("live.js") if live else program
 
 

@@ -18,7 +18,7 @@
   const place = ({ order, parts }) => {
     const there = Object.fromEntries([...main.children].map((part) => [part.dataset.part, part]));
     for (const name of order) {
-      if (name in parts) {
+      if (name in parts && !there[name]?.querySelector("[data-held]")) {
         const made = document.createElement("template");
         made.innerHTML = parts[name];
         const part = made.content.firstElementChild;

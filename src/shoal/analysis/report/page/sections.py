@@ -11,11 +11,12 @@ from shoal.analysis.report.memory import excess_lines
 from shoal.analysis.report.page.content import Flow, Told
 from shoal.analysis.report.page.element import note, table, tag
 from shoal.analysis.report.page.islands import between_islands
+from shoal.analysis.report.summary import verdict
 from shoal.analysis.report.tables import share_bar
 from shoal.core.state.checkpoint import committed
 from shoal.core.tasks import described_task
 from shoal.processes.log_reader import UNKNOWN as NOT_STORED
-from shoal.utils.text import MOST_NAMES, Bar, Table, clock, names, nats, plural, size, stopwatch
+from shoal.utils.text import Bar, Table, clock, nats, plural, size, stopwatch
 
 MOST_ROWS = 100
 UNKNOWN = "–"
@@ -37,7 +38,8 @@ def head(told: Told) -> Element:
     age_s = progress.step_age_s if told.is_live else None
     title = tag("h1", str(run.job.get("name", "a run")), " ", tag("small", status, class_=f"status {status}"))
     world = WORLD_LABELS.get(run.world, run.world)
-    where = f"{run.folder} · {world}, {_clock_of(told)} times · cluster {run.cluster_name}"
+    cluster = "" if run.cluster_name == "cluster" else f" · cluster {run.cluster_name}"  # the usual file's name
+    where = f"{run.folder} · {world}, {_clock_of(told)} times{cluster}"
     epoch = told.epochs.current
     tiles = [
         _tile("steps", f"{told.done:,} of {told.total_steps:,}"),
@@ -101,6 +103,14 @@ def returns(told: Told) -> list[str]:
             case {"step": int(step), "text": text}:
                 lines.append(f"Revised at step {step:,}: {str(text).rstrip('.')}.")
     return lines
+
+
+def baseline_verdict(told: Told) -> str:
+    """The latest loss against the corpus's n-gram baselines, in the summary's words; empty for a pretrained model."""
+    progress = told.history.progress
+    name, losses = ("held-out", told.held_out) if told.held_out else ("training", told.reported.training)
+    text = "" if progress.pretrained or not losses else verdict(losses[max(losses)], progress.baselines)
+    return text and f"The {name} loss is {text}."
 
 
 def _tile(name: str, figure: str, remark: str = "") -> Element:
@@ -184,12 +194,6 @@ def workers(told: Told, *, slowest_first: bool = False) -> Table:
     return found if peak else found.without(MEMORY[1])
 
 
-def happened(told: Told) -> Element:
-    """Failures and other unusual events."""
-    rows = [(clock(h.at), h.kind, names(h.who), _fields(h.fields)) for h in told.happened]
-    return table(Table(("at", "event", "logged by", ""), rows).first(MOST_ROWS))
-
-
 def settings(title: str, found: Mapping[str, Any]) -> Element:
     rows = [(key, str(value)) for key, value in found.items()]
     return tag("details", tag("summary", title), table(Table(("key", "value"), rows)))
@@ -208,12 +212,3 @@ def _clock_of(told: Told) -> str:
     """The kind of the run's times; unknown for a killed run in a renamed folder."""
     run = told.measured
     return "simulated" if run.simulated else "logged" if run.world == NOT_STORED else "measured"
-
-
-def _fields(fields: Mapping[str, Any]) -> str:
-    def text(value: Any) -> str:
-        if isinstance(value, dict) and len(value) > MOST_NAMES:
-            return names(f"{key} {each}" for key, each in value.items())
-        return names(map(str, value)) if isinstance(value, list) else str(value)
-
-    return ", ".join(f"{key} {text(value)}" for key, value in fields.items() if value not in ([], {}, None, ""))[:500]
