@@ -114,7 +114,7 @@ timed = began=$$(date +%s); $(1); status=$$?; took=$$(($$(date +%s) - began)); \
 test: $(READY) ## style checks, unit and simulated tests, a few real runs
 	@$(call timed,$(MAKE) --no-print-directory -j2 style quick,100)
 
-test-system: $(MANAGERS) setup-apart ## whole runs, real processes and networks, published models; CI runs it after make test
+test-system: $(MANAGERS) setup-apart site ## whole runs, real processes and networks, published models; CI runs it after make test
 	@$(call timed,$(call tier,system,'system and not quick and not slow and not gpu and not windows',$(SYSTEM_WORKERS)),1500)
 
 test-windows: $(WINDOWS) ## the commands under Wine, alone and with a Linux host; needs root and micromamba
@@ -123,7 +123,7 @@ test-windows: $(WINDOWS) ## the commands under Wine, alone and with a Linux host
 test-readme: $(READY) ## the README's commands in fresh clones of the last commit, with a friend; needs root
 	@$(BIN)/python -m tests.house.walk $(ARGS)
 
-test-all: $(MANAGERS) setup-apart style ## both tiers and the slow checks
+test-all: $(MANAGERS) setup-apart site style ## both tiers and the slow checks
 	@$(MAKE) --no-print-directory -j2 types all
 
 # Offline and with an empty model cache, so that a test which needs a published model fails on every machine.
