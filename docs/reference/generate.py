@@ -125,6 +125,16 @@ def strategy_options(kind: str, name: str) -> Iterator[str]:
     yield "\n".join(references)
 
 
+def strategy_text(kind: str, name: str) -> str:
+    """A strategy's docstring. A paper's synchronisation algorithm has only its summary, and a link to the rest."""
+    module = registry.load(kind, name)
+    text = markdown(module.__doc__)
+    if kind != "mixing" or not module.__name__.startswith("shoal.systems."):
+        return text
+    summary = text.partition("\n\n")[0]
+    return f"{summary}\n[Update rule and limits](../../src/{module.__name__.replace('.', '/')}.py)."
+
+
 def strategies(kind: str) -> Iterator[str]:
     names = registry.names(kind)
     yield "## Overview"
@@ -132,7 +142,7 @@ def strategies(kind: str) -> Iterator[str]:
     yield f"`shoal list {kind}` prints a summary of each."
     for name in names:
         yield f"## `{name}`"
-        yield markdown(registry.load(kind, name).__doc__)
+        yield strategy_text(kind, name)
         yield from strategy_options(kind, name)
 
 

@@ -83,13 +83,21 @@ def listed(errors: dict[str, str | None], key: str) -> str:
     return ", ".join(f"`{name}`" for name in refused) or "none"
 
 
-def test_the_table_says_what_the_commands_accept(refusal: Refusal) -> None:
-    rows = ["| feature | settings | `shoal train` | `shoal host` |", "|---|---|---|---|"]
+def test_the_page_says_what_the_commands_accept(refusal: Refusal) -> None:
+    accepted = []
+    rows = ["| feature | settings | refused by |", "|---|---|---|"]
     for feature, settings in FEATURES.items():
         errors = [refusal(command, settings) for command in ("train", "host")]
         assert all(any(s.partition("=")[0] in error for s in settings) for error in errors if error is not None), errors
-        cells = [feature, " ".join(f"`{s}`" for s in settings), *("yes" if error is None else "no" for error in errors)]
-        rows.append(f"| {' | '.join(cells)} |")
+        refusing = [
+            f"`shoal {name}`" for name, error in zip(("train", "host"), errors, strict=True) if error is not None
+        ]
+        if refusing:
+            rows.append(f"| {feature} | {' '.join(f'`{s}`' for s in settings)} | {', '.join(refusing)} |")
+        else:
+            accepted.append(feature)
+    start = "`shoal train` and `shoal host` both accept: "
+    check_page(f"^{start}.*$", f"{start}{', '.join(accepted)}.")
     check_page(r"^\| feature \| settings .*\n(?:\|.*\n)*", "\n".join(rows) + "\n")
 
 

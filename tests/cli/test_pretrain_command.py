@@ -86,6 +86,15 @@ def test_the_size_sets_the_job_and_a_small_corpus_is_named(shoal: Shoal) -> None
     assert not Path("runs/books").exists()
 
 
+@pytest.mark.filterwarnings("ignore::shoal.errors.Notice")
+def test_a_short_run_evaluates_three_times_on_a_part_of_much_held_out_text(shoal: Shoal) -> None:
+    Path("held-out.txt").write_text(" ".join(random.Random(0).choices(WORDS, k=100_000)))
+    ran = shoal("pretrain", "books", "--validation", "held-out.txt", "--size", "50k", "--dry-run", "--threads=1")
+    assert ran.status == 0, ran.err
+    run = tomllib.loads(Path("books.toml").read_text())["run"]
+    assert run["steps"] / run["eval_every"] == pytest.approx(3, abs=0.1)
+
+
 def test_without_a_dial_a_run_takes_an_hour_unless_the_corpus_is_too_small(
     shoal: Shoal, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import tomllib
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -13,11 +15,16 @@ from shoal.job import recipes
 from shoal.utils import registry
 
 ROOT = Path(__file__).parent.parent.parent
+SOURCE = ROOT / "src" / "shoal"
 ERRORS = [cls for cls in vars(errors).values() if isinstance(cls, type) and issubclass(cls, errors.ShoalError)]
 
 
 def page(name: str) -> str:
     return (ROOT / "docs" / name).read_text(encoding="utf-8")
+
+
+def section(text: str, title: str) -> str:
+    return text.partition(f"\n## {title}")[2].partition("\n## ")[0]
 
 
 @pytest.mark.parametrize("kind", registry.KINDS)
@@ -51,7 +58,7 @@ def test_the_design_lists_the_layers_dependencies_and_extras_of_pyproject() -> N
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     design = page("design.md")
     (layers,) = [each["layers"] for each in project["tool"]["importlinter"]["contracts"] if "layers" in each]
-    listed = re.findall(r"^\| \d+ \| (.+?) \|", design, re.MULTILINE)
+    listed = re.findall(r"^\| ([*`].+?) \|", section(design, "The packages"), re.MULTILINE)
     assert [re.findall(r"\w+", row) for row in listed] == [re.findall(r"\w+", layer) for layer in layers]
     extras = {name: needs for name, needs in project["project"]["optional-dependencies"].items() if name != "dev"}
     needed = [*project["project"]["dependencies"], *(need for needs in extras.values() for need in needs)]
@@ -60,6 +67,41 @@ def test_the_design_lists_the_layers_dependencies_and_extras_of_pyproject() -> N
     assert [name for name in extras if f"`{name}`" not in page("installation.md")] == []
 
 
-def test_every_package_has_a_docstring() -> None:
-    for module in (ROOT / "src" / "shoal").rglob("__init__.py"):
-        assert module.read_text(encoding="utf-8").startswith('"""'), f"{module} has no docstring"
+def test_the_design_follows_a_run_through_at_most_fifteen_files() -> None:
+    files = set(re.findall(r"`([\w/]+\.py)`", section(page("design.md"), "From `pretrain --host`")))
+    assert 0 < len(files) <= 15
+
+
+def test_the_paths_in_the_design_exist() -> None:
+    paths = re.findall(r"`(\w+/[\w/.]*)`", page("design.md"))
+    assert [
+        path for path in paths if not any((base / path).exists() for base in (SOURCE, SOURCE / "elastic", ROOT))
+    ] == []
+
+
+def test_every_package_says_in_two_sentences_what_belongs_there() -> None:
+    for folder in {module.parent for module in SOURCE.rglob("*.py")}:
+        text = ast.get_docstring(ast.parse((folder / "__init__.py").read_bytes())) or ""
+        sentences = re.findall(r"\.(?:\s|$)", text.partition("\n\n")[0])
+        assert len(sentences) == 2, f"{folder} must say what belongs there, and what does not"
+
+
+def test_no_package_or_folder_is_too_large() -> None:
+    modules = [*SOURCE.rglob("*.py")]
+    lines = Counter[str]()
+    for module in modules:
+        lines[module.relative_to(SOURCE).parts[0]] += module.read_bytes().count(b"\n")
+    assert {package: count for package, count in lines.items() if count > 20_000} == {}
+    assert {folder: count for folder, count in Counter(each.parent for each in modules).items() if count > 40} == {}
+
+
+def test_the_manual_stays_short() -> None:
+    pages = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").rglob("*.md")]
+    assert sum(len(each.read_text(encoding="utf-8").split()) for each in pages) <= 81_000
+
+
+def test_no_two_recipes_or_strategies_have_one_name() -> None:
+    files = [*(SOURCE / "job" / "recipes").glob("*.toml"), *registry.system_recipes()]
+    assert sorted(file.stem for file in files) == recipes.names()
+    modules = [module for module in SOURCE.rglob("*.py") if re.search(rb"^strategy\b.* = ", module.read_bytes(), re.M)]
+    assert len(modules) == sum(len(registry.names(kind)) for kind in (*registry.KINDS, registry.WORKER_PARTS))

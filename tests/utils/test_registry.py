@@ -63,6 +63,15 @@ def test_a_strategy_is_loaded_by_its_name(seam: str) -> None:
     assert registry.strategy(seam, "plain-toy") == "plain"
 
 
+def test_a_system_adds_a_strategy_of_the_kind_that_it_binds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (paper := tmp_path / "systems" / "paper").mkdir(parents=True)
+    (paper / "new_toy.py").write_text(f'{PLAIN}kind = "toys"\n')
+    (paper / "new_game.py").write_text(f'{PLAIN}kind = "games"\n')
+    (paper / "helper.py").write_text("other = 1\n")
+    monkeypatch.setattr(registry, "_package", lambda: tmp_path)
+    assert (registry.names("toys"), registry.names("games")) == (["new-toy"], ["new-game"])
+
+
 def test_an_unknown_strategy_is_refused_with_the_nearest(seam: str) -> None:
     with pytest.raises(UserError, match=r"no such toys, got 'plian-toy'; did you mean 'plain-toy'\?"):
         registry.load(seam, "plian-toy")

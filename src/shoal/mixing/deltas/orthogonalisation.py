@@ -27,7 +27,8 @@ from shoal.optim.muon import ITERATION, ITERATIONS
 
 GAIN = 2.0
 """The singular values become this multiple of their root mean square. The signs of an update keep 2 / π of that.
-This gain and the next two are tuned on the loss of groups that train a miniature of 0.1 M parameters."""
+This gain and the next two are tuned on the loss of groups that train a miniature of 0.1 M parameters. A gain of 1.4
+suits a run at its highest useful rate better, but left four members behind one machine on two published models."""
 SHORT_PERIOD = 4
 LARGEST_GAIN = 2.7
 """Beyond a `SHORT_PERIOD`, the gain of Muon's matrices rises up to this."""
