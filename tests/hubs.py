@@ -113,7 +113,7 @@ def hurry(monkeypatch: pytest.MonkeyPatch, *, timeout_s: float = 60.0, patience_
         monkeypatch.setattr(f"shoal.hub.hub_requests.{name}", 0.005)
     for name in ("OUTAGE_S", "FIRST_CONTACT_S", "RATE_LIMIT_S"):
         monkeypatch.setattr(f"shoal.hub.hub_requests.{name}", patience_s)
-    for name in ("utils.hub_requests.ANSWER_S", "utils.hub_requests.SILENCE_S", "data.hub_datasets.source.ANSWER_S"):
+    for name in ("hub.hub_requests.ANSWER_S", "hub.hub_requests.SILENCE_S", "data.hub_datasets.source.ANSWER_S"):
         monkeypatch.setattr(f"shoal.{name}", timeout_s)
     for name in ("ETAG", "DOWNLOAD"):
         monkeypatch.setattr(f"huggingface_hub.constants.HF_HUB_{name}_TIMEOUT", timeout_s)

@@ -159,7 +159,7 @@ def with_bitsandbytes(program: str, folder: Path) -> None:
 UNUSED = """
 import sys, peft
 from miniatures import miniature
-from shoal.models import lora
+from shoal.models.adapters import lora
 
 lora.adapt(miniature("llama"), rank=4, alpha=8.0, dropout=0.0, targets=None, freeze_a=False)
 assert "bitsandbytes" not in sys.modules and peft.import_utils.is_bnb_available()
@@ -189,8 +189,9 @@ for number, form in enumerate(forms):
 KERNEL = """
 import torch
 from miniatures import adapted, loss_and_gradients
-from shoal.models import compact, lean, quantize
-from shoal.utils import kernels
+from shoal.models import lean
+from shoal.models.frozen import compact, quantize
+from shoal.devices import kernels
 
 calls = []
 quantize.dequantize_nf4 = lambda *args: calls.append(1) or kernels.dequantize_nf4(*args)

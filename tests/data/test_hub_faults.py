@@ -110,7 +110,7 @@ def test_a_listing_has_a_timeout_also_after_a_failed_connection(copy, monkeypatc
 
 
 PROGRAMS = {
-    "model": "from shoal.utils import hub; hub.snapshot('zoo/model', None, 'weights', key='key')",
+    "model": "from shoal.hub.repositories import snapshot; snapshot('zoo/model', None, 'weights', key='key')",
     "copy": "from shoal.data.hub_datasets import copies, names;"
     "copies.fetch(names.parse('zoo/web'), key='DATA', default_splits=['train'])",
     "ranges": "from shoal.data.hub_datasets import remote_files;"

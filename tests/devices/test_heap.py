@@ -17,7 +17,7 @@ from shoal.processes import session
 
 PROGRAM = """
 import ctypes, sys, time
-from shoal.utils import heap
+from shoal.devices import heap
 
 libc = ctypes.CDLL(None)
 libc.malloc.restype = ctypes.c_void_p
@@ -46,7 +46,7 @@ def test_holes_are_returned_only_near_a_budget(budget: float, seconds: float, tr
 REUSING = """
 import ctypes, resource, sys
 from concurrent.futures import ThreadPoolExecutor
-from shoal.utils import heap
+from shoal.devices import heap
 
 libc = ctypes.CDLL(None)
 libc.malloc.restype = ctypes.c_void_p
@@ -97,7 +97,7 @@ def test_the_user_s_malloc_settings_take_precedence(tunables: str, retains: bool
 
 RESTARTING = """
 import os, sys
-from shoal.utils import heap
+from shoal.devices import heap
 
 heap._glibc_version = lambda: (2, int(sys.argv[1]))
 print("started", flush=True)
@@ -132,7 +132,7 @@ def test_a_program_restarts_once_with_its_arguments_and_input(
 USABLE_BYTES = 1e9 - heap.RESERVED_BYTES - heap.build_data_bytes()
 LIMITED = """
 import os, resource, sys, threading
-from shoal.utils import heap
+from shoal.devices import heap
 
 resource.setrlimit(resource.RLIMIT_DATA, (int(sys.argv[1]), resource.RLIM_INFINITY))
 heap.reserve_less()

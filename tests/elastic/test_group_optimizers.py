@@ -4,7 +4,7 @@ import pytest
 
 from runtime.worker.hosted import Members
 from runtime.worker.test_adaptive import FAST, RUN, homes, plan_of
-from shoal.mixing.deltas.group_rule import FLATTENED_MUON_DECAY, gain
+from shoal.mixing.deltas.group_rule import MUON_DECAY_AMPLIFICATION, gain
 from shoal.runtime.step.trainer import Trainer
 
 pytestmark = pytest.mark.system
@@ -42,7 +42,7 @@ def test_muons_settings_follow_the_group_through_resumes(make_job, monkeypatch, 
     members.run(cluster.peers)
     members.with_job(make_job(*MUON, "run.steps=12")).run(cluster.peers)
     members.with_job(make_job(*MUON, "run.steps=14")).run(cluster.peers[:1])
-    in_group = 1 / gain(MEMBERS), 0.1 / FLATTENED_MUON_DECAY / gain(MEMBERS), 0.8, 0.0
+    in_group = 1 / gain(MEMBERS), 0.1 / MUON_DECAY_AMPLIFICATION / gain(MEMBERS), 0.8, 0.0
     assert settings[5] == pytest.approx(in_group)
     assert settings[11] == pytest.approx(in_group)
     assert settings[13] == pytest.approx((1.0, 0.1, 0.95, 0.9))

@@ -143,7 +143,7 @@ def test_a_pool_finishes_although_a_member_has_a_third_less_memory_than_it_repor
 def test_waiting_for_the_queue_blocks_no_other_thread() -> None:
     program = f"""{INSTALL}
 import threading, torch
-from shoal.utils import gpu
+from shoal.devices import gpu
 
 device = torch.device("standin", 0)
 waiting = threading.Thread(target=gpu.synchronize, args=(device,), daemon=True)

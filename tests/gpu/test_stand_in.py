@@ -194,7 +194,7 @@ import torch
 from shoal.job import Job
 from shoal.memory import _shuttle
 from shoal.processes.self_test import secure
-from shoal.utils import kernels
+from shoal.devices import kernels
 
 job = Job.model_validate(dict(model=dict(args=dict(layers=1, width=16, heads=1)), optimizer=dict(name="muon")))
 store = _shuttle._store

@@ -11,7 +11,7 @@ from shoal.devices.hardware import cpu_has_bfloat16
 
 PROGRAM = """
 import torch
-from shoal.utils import heap
+from shoal.devices import heap
 
 heap.keep_few_kernels()
 torch.set_num_threads(1)

@@ -101,7 +101,7 @@ def _shown(run: Recorded, path: Sequence[Piece]) -> list[str]:
 
 
 def _last_steps(run: Recorded, peers: Sequence[str]) -> _View:
-    steps = run.steps[-LAST_STEPS:]
+    steps = list(run.steps[-LAST_STEPS:])
     limit = min(MOST_BOXES, CROWDED * len(peers))
     while len(steps) > 1 and sum(map(len, _spans(run, peers, steps).values())) > limit:
         steps = steps[len(steps) // 2 :]
