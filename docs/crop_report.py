@@ -1,7 +1,7 @@
 """Cut the picture of a pool's failure out of the screenshot of a report: ``python docs/crop_report.py``.
 
 ``report-light.png`` shows the page that ``shoal report`` wrote for a simulated pool that loses a member. To replace it,
-run ``shoal simulate JOB --open --faults SCRIPT`` with a pipeline planner and a ``kill`` event, take a screenshot of the
+run ``shoal simulate JOB --open --faults SCRIPT`` with a pipeline planner and a ``crash`` event, take a screenshot of the
 run's report in a window 1,000 pixels wide, and adjust `ROWS`.
 """
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from PIL import Image
 
 FOLDER = Path(__file__).parent
-ROWS = {"title": (0, 90), "loss": (184, 550), "membership": (779, 947)}
+ROWS = {"title": (0, 90), "loss": (184, 600), "membership": (973, 1140)}
 """Part of the report → its top and bottom in the screenshot, in pixels."""
 
 
