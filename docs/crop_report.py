@@ -1,8 +1,8 @@
 """Cut the picture of a pool's failure out of the screenshot of a report: ``python docs/crop_report.py``.
 
 ``report-light.png`` shows the page that ``shoal report`` wrote for a simulated pool that loses a member. To replace it,
-run ``shoal simulate JOB --open --faults SCRIPT`` with a pipeline planner and a ``crash`` event, take a screenshot of the
-run's report in a window 1,000 pixels wide, and adjust `ROWS`.
+run ``shoal simulate JOB --open --faults SCRIPT`` with a pipeline planner and a ``crash`` event, take a screenshot of
+the run's report in a window 1,000 pixels wide, and adjust `ROWS`.
 """
 
 from pathlib import Path
