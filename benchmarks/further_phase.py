@@ -22,6 +22,8 @@ from worth import as_flags, shoal
 
 SHARES = (0.6, 1.0)
 """Of the further tokens, by which the single runs are longer than the first one."""
+SETTINGS = ("run.sample=0", "run.eval_every=1000000", "run.eval_batches=100000")
+"""Every run is scored once, on all held-out text. By default, a short run would take less of it than a long one."""
 
 
 def pretrained(folder: Path, name: str, *words: str) -> dict[str, Any]:
@@ -46,7 +48,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         folder = (options.keep or Path(scratch)).resolve()
         folder.mkdir(parents=True, exist_ok=True)
-        common = str(options.corpus.resolve()), *as_flags([f"run.seed={options.seed}", "run.sample=0"])
+        common = str(options.corpus.resolve()), *as_flags([f"run.seed={options.seed}", *SETTINGS])
         first = pretrained(folder, "first", *common, "--size", options.size)
         further_tokens = round(options.length * first["tokens"])
         totals = [first["tokens"] + round(share * further_tokens) for share in SHARES]
