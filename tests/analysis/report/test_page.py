@@ -15,9 +15,11 @@ import pytest
 from browser import chromium
 from shoal.analysis.explain.explanation import explain
 from shoal.analysis.report.explaining import explanation_lines
+from shoal.analysis.report.live.server import Server
+from shoal.analysis.report.live.shown import Shown
 from shoal.analysis.report.page.charts import kept
 from shoal.analysis.report.page.content import gather
-from shoal.analysis.report.page.document import document, write_page
+from shoal.analysis.report.page.document import charts, document, parts, write_page
 from shoal.analysis.report.page.element import html, tag
 from shoal.analysis.report.summary import Summary
 from shoal.club.hosting import begin
@@ -449,6 +451,29 @@ def test_the_timeline_zooms_and_leads_to_the_slowest_step(folder: RunFolder, tmp
         assert labels("step") == ["step 12"]
         assert box("send")["width"] == pytest.approx(24 * box("both")["width"], rel=0.01)
         assert "timeline.json" in browser.value("document.querySelector('.timeline').innerText")
+        assert browser.errors() == []
+
+
+@pytest.mark.system
+def test_a_live_page_keeps_a_zoomed_timeline(folder: RunFolder, tmp_path: Path) -> None:
+    def shown(steps: int) -> Shown:
+        logged(folder, steps)
+        told = gather(folder)
+        return Shown(version=f"v-{steps}", title="tiny", parts=parts(told), charts=charts(told))
+
+    with chromium(tmp_path / "profile") as browser, Server(shown(20), port=0) as server:
+
+        def first_step_after(steps: int) -> str:
+            server.show(shown(steps))
+            browser.wait_for(f"document.documentElement.dataset.version === 'v-{steps}'")
+            return browser.value("document.querySelector('.lanes[data-shown] .step').textContent")
+
+        browser.open(server.address, width=1100)
+        browser.click("[data-zoom=in]")
+        zoomed = browser.value("document.querySelector('.lanes[data-shown] .step').textContent")
+        assert first_step_after(30) == zoomed
+        browser.click("[data-zoom=out]")
+        assert first_step_after(40) == f"step {gather(folder).why.run.steps[-4] + 1}" != zoomed
         assert browser.errors() == []
 
 
