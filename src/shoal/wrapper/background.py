@@ -95,8 +95,11 @@ class Background:
             raise Late(late.peer, late.step, f"{late.why}; {CALL_ORDER_HINT}") from late
 
     def _call[T](self, coro: Coroutine[Any, Any, T]) -> T:
-        if not self._over.done():
+        try:
             future = asyncio.run_coroutine_threadsafe(coro, self._loop)
+        except RuntimeError:  # the loop has closed, and the thread is about to say why
+            pass
+        else:
             both: list[Future[Any]] = [future, self._over]
             wait(both, return_when=FIRST_COMPLETED)
             if future.done():
