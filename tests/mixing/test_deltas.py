@@ -14,7 +14,7 @@ from shoal.errors import BadMessage, Late
 from shoal.mixing import adaptive
 from shoal.mixing.deltas import flat_range
 from shoal.mixing.deltas.group_rule import lr_factor
-from shoal.mixing.deltas.orthogonalisation import orthogonalised
+from shoal.mixing.deltas.orthogonalisation import balanced, orthogonalised
 from shoal.mixing.deltas.owners import bundle_of, chunks_of, piece_of
 from shoal.mixing.deltas.undo_log import Corrections
 from shoal.simulation.virtual.faults import Leave
@@ -61,16 +61,20 @@ def whole_rows(cut):
     return rows[(rows[:, 0] >= cut.start) & (rows[:, -1] < cut.stop)] - cut.start
 
 
-def expected_parameters(problem, samples, machines, options, steps, has_matrix=False, all_weights=False, pull=0.0):
+def expected_parameters(
+    problem, samples, machines, options, steps, has_matrix=False, all_weights=False, pull=0.0, is_muon=False
+):
     """Every worker's parameters after each step of SGD. If it `has_matrix`, one owner must have all chunks.
 
-    The parameter a loses the share `pull` of its progress in each step.
+    The parameter a loses the share `pull` of its progress in each step. If it `is_muon`, the outer step is that for
+    Muon's first nine periods.
     """
     x = np.zeros((problem.n, NUMEL))
     x[:, USED] = problem.starts()
     agreed = x[0].copy()
     velocity, residual, estimate = np.zeros((3, NUMEL))
     lead = options.momentum
+    extrapolation = options.momentum * (1.5 if is_muon else 1.0)
     weights = np.array(samples) / sum(samples)
     has_owners = options.hops == 2 and (len(set(machines)) > 2 or options.momentum)
     edges = [BLOCK * (-(-NUMEL // BLOCK) * k // options.period) for k in range(options.period + 1)]
@@ -86,20 +90,26 @@ def expected_parameters(problem, samples, machines, options, steps, has_matrix=F
             x[i, USED] -= 0.1 * problem.gradient(t, i, x[i, USED])
         x[:, STARTS[0] :] -= pull * (x - agreed - lead * estimate)[:, STARTS[0] :]
         if len(in_flight) == (min(longest_delay, max(2, options.period)) if has_owners else 2):
+            number = t - len(in_flight)
             cut, sent = in_flight.pop(0)
             update = weights @ sent[:, cut]
             if has_owners:
                 tile = whole_rows(cut) if has_matrix else []
                 if len(tile):
-                    update[tile] = orthogonalised(torch.from_numpy(update[tile])[None])[0].numpy()
-                velocity[cut] = options.momentum * velocity[cut] + update
-                wanted = update + options.momentum * velocity[cut] + residual[cut]
+                    mean = torch.from_numpy(update[tile])[None]
+                    gain = 1 + number / (9 * options.period) if is_muon else 2.0
+                    update[tile] = orthogonalised(balanced(mean) if is_muon else mean, gain)[0].numpy()
+                before = velocity[cut].copy()
+                velocity[cut] = options.momentum * before + update
+                wanted = velocity[cut] + extrapolation * (velocity[cut] - before) + residual[cut]
                 update = signs_of(wanted)
                 residual[cut] = (0.8 if options.momentum else 1.0) * (wanted - update)
                 residual[cut][tile] *= 0.5 if all_weights else 0.0
+                if is_muon:
+                    residual[cut][tile] = 0.5 * (2 / np.pi * wanted - update)[tile]
             agreed[cut] += update
             x[:, cut] += update - sent[:, cut] - lead * estimate[cut]
-            estimate[cut] = (update + options.momentum * estimate[cut]) / (1 + options.momentum)
+            estimate[cut] = (update + extrapolation * estimate[cut]) / (1 + extrapolation)
             x[:, cut] += lead * estimate[cut]
         cut = cuts[t % options.period]
         for machine in set(machines):
@@ -168,7 +178,23 @@ def test_under_outer_momentum_the_matrices_that_muon_leaves_out_are_pulled_back(
     problem = Problem(len(samples), equal_start=True)
     options = adaptive.Options(period=4, momentum=momentum)
     trained = train(problem, Setting(mixing=beside_muon, options=options, steps=9, buckets=3, cluster=FAST))
-    expected = expected_parameters(problem, samples, range(3), options, 9, all_weights=bool(momentum), pull=pull)
+    rule = {"all_weights": bool(momentum), "pull": pull, "is_muon": True}
+    expected = expected_parameters(problem, samples, range(3), options, 9, **rule)
+    np.testing.assert_allclose(trained.xs[1:], expected, rtol=0, atol=1e-9)
+
+
+def test_muons_tiles_are_balanced_and_keep_only_the_noise_of_their_signs():
+    samples = (2, 1, 3)
+
+    def with_muon(context):
+        context.blocks[-1].stepper.orthogonalised.add(0)
+        return with_samples(samples, range(3), has_matrix=True)(context)
+
+    problem = Problem(len(samples), equal_start=True)
+    options = adaptive.Options(period=4, momentum=0.6, owners={"p0001": 1})
+    trained = train(problem, Setting(mixing=with_muon, options=options, steps=17, buckets=3, cluster=FAST))
+    rule = {"has_matrix": True, "all_weights": True, "is_muon": True}
+    expected = expected_parameters(problem, samples, range(3), options, 17, **rule)
     np.testing.assert_allclose(trained.xs[1:], expected, rtol=0, atol=1e-9)
 
 

@@ -18,6 +18,7 @@ from shoal.mixing.deltas.orthogonalisation import (
     FLOPS_SHARE,
     LONGEST_SIDE,
     Tiles,
+    balanced,
     flops_per_element,
     longest_side,
     orthogonalised,
@@ -60,6 +61,16 @@ def test_a_tile_keeps_its_directions_and_gets_twice_its_norm_in_about_equal_sing
 
 def test_a_tile_that_has_not_moved_stays_zero():
     assert not orthogonalised(torch.zeros(1, 4, 8)).any()
+    assert not balanced(torch.zeros(1, 4, 8)).any()
+
+
+@pytest.mark.parametrize("scale", [1e-9, 1.0])
+def test_balancing_keeps_a_tiles_norm_and_leaves_the_roots_of_its_rows_and_columns_sizes(scale):
+    torch.manual_seed(0)
+    signs = torch.randn(3, 4).sign()
+    sizes = torch.outer(torch.tensor([1.0, 100.0, 0.0]), torch.tensor([4.0, 1.0, 0.0, 9.0]))
+    (tile,) = balanced(scale * (signs * sizes)[None])
+    torch.testing.assert_close(tile / scale, signs * sizes.sqrt() * sizes.norm() / sizes.sqrt().norm())
 
 
 @pytest.mark.parametrize("is_tied", [False, True])

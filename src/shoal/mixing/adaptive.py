@@ -31,9 +31,11 @@ miss:
 
 Under momentum, `orthogonalise` gives the owner's rows of each linear layer equal singular values, twice their root mean
 square. Under Muon that factor rises from 1 over nine periods, to as much as 2.7 if they are long, and to 1.5 for the
-head. Of what the signs miss, 80 % is kept outside those rows. With all weights the delay is at most three steps, and 40
-% is kept in them, except under Muon. Members train at a + μ v, where the agreed weights will be when their deltas
-arrive, and measure those from there. They estimate v from the updates.
+head. Of what the signs miss, 80 % is kept outside those rows. With all weights the delay is at most three steps, and
+40 % is kept in them. Muon on all weights keeps half of the signs' noise there instead. It also balances rows and
+columns before it orthogonalises them, and adds μ / 2 times the change of v to the update. Members train at a + μ v,
+where the agreed weights will be when their deltas arrive, and measure those from there. They estimate v from the
+updates.
 
 What a member's signs miss stays in x_i - a, and is sent later. A member without samples only applies the updates. Each
 member keeps its own optimizer state. Adam divides by the gradient's magnitude, which has more noise on b_i samples than

@@ -20,9 +20,11 @@ batch.
 The constants are tuned on the loss of groups that train a miniature of 0.1 M parameters, in plain torch. Those for Muon
 had eight members and a period of 16. `benchmarks/all_weights_groups.py` confirms them with the workers' own code.
 
-Under Muon these gained nothing beyond a run's noise of 0.008: a gain for the embedding's delta, balancing a tile's rows
-and columns, another lead or warm-up, and a higher rate or less momentum at the start. Orthogonalising the embedding, or
-the update after its momentum, cost about 0.02, and so did more momentum at the end.
+Under Muon these gained nothing beyond a run's noise of 0.008: a gain for the embedding's delta, another lead or
+warm-up, a higher rate or less momentum at the start, dropping what the members' signs miss, and steering the noise of
+an update away from its largest directions. Orthogonalising the embedding, or the update after its momentum, cost about
+0.02, and so did more momentum at the end. Exact updates would gain 0.05, exact deltas 0.035, and a delay of one step
+0.02 (two seeds each).
 """
 
 from __future__ import annotations

@@ -54,7 +54,8 @@ class Tile(NamedTuple):
 class Tiles:
     """The tiles of a chunk, whose shorter sides are at most `side`. The methods change its values in place."""
 
-    def __init__(self, chunk: FlatRange, side: int, period: int) -> None:
+    def __init__(self, chunk: FlatRange, side: int, period: int, *, is_balanced: bool = False) -> None:
+        self._is_balanced = is_balanced
         self._starts: dict[tuple[int, int, float], list[int]] = defaultdict(list)
         """Rows, columns and gain → the first element of each such tile."""
         for start, rows, columns, gain in tiles_of(chunk, side, period):
@@ -63,7 +64,8 @@ class Tiles:
     def orthogonalise(self, values: Tensor, device: torch.device, share: float = 1.0) -> None:
         """Tiles of one shape are computed together, on `device`. They get this `share` of their gain beyond 1."""
         for alike, gain in self._views(values):
-            equalised = orthogonalised(torch.stack(alike).to(device), 1 + share * (gain - 1))
+            tiles = torch.stack(alike).to(device)
+            equalised = orthogonalised(balanced(tiles) if self._is_balanced else tiles, 1 + share * (gain - 1))
             copy_each(alike, [*equalised.contiguous().to(values.device)])
 
     def scale(self, values: Tensor, factor: float) -> None:
@@ -104,6 +106,17 @@ def tiles_of(chunk: FlatRange, side: int, period: int) -> Iterator[Tile]:
             for begin, end in pairwise(first + count * k // parts for k in range(parts + 1)):
                 yield Tile(offset + start - cut.start + begin * columns, end - begin, columns, gain)
         offset += cut.stop - cut.start
+
+
+def balanced(tiles: Tensor) -> Tensor:
+    """`tiles` [count, rows, columns] with the same norms, after each element is divided by the geometric mean of the
+    norms of its row and its column. The few largest of those then decide less of the singular vectors."""
+    norms = _norms(tiles)
+    x = tiles / norms
+    rows = torch.linalg.vector_norm(x, dim=2, keepdim=True).clamp(min=TINY)
+    columns = torch.linalg.vector_norm(x, dim=1, keepdim=True).clamp(min=TINY)
+    x.div_(rows.sqrt_()).div_(columns.sqrt_())
+    return x.mul_(norms / _norms(x))
 
 
 def orthogonalised(tiles: Tensor, gain: float = GAIN) -> Tensor:
