@@ -23,8 +23,8 @@ had eight members and a period of 16. `benchmarks/all_weights_groups.py` confirm
 Under Muon these gained nothing beyond a run's noise of 0.008: a gain for the embedding's delta, another lead or
 warm-up, a higher rate or less momentum at the start, dropping what the members' signs miss, and steering the noise of
 an update away from its largest directions. Orthogonalising the embedding, or the update after its momentum, cost about
-0.02, and so did more momentum at the end. Exact updates would gain 0.05, exact deltas 0.035, and a delay of one step
-0.02 (two seeds each).
+0.02, and so did more momentum at the end. Against signs without a residual in the tiles, exact updates gained 0.05,
+exact deltas 0.035, and a delay of one step 0.02 (two seeds each).
 """
 
 from __future__ import annotations

@@ -65,7 +65,9 @@ class Tiles:
         """Tiles of one shape are computed together, on `device`. They get this `share` of their gain beyond 1."""
         for alike, gain in self._views(values):
             tiles = torch.stack(alike).to(device)
-            equalised = orthogonalised(balanced(tiles) if self._is_balanced else tiles, 1 + share * (gain - 1))
+            if self._is_balanced:
+                tiles = balanced(tiles)
+            equalised = orthogonalised(tiles, 1 + share * (gain - 1))
             copy_each(alike, [*equalised.contiguous().to(values.device)])
 
     def scale(self, values: Tensor, factor: float) -> None:
