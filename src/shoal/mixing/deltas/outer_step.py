@@ -67,6 +67,8 @@ ADAPTER = Tuning(kept_in_tiles=0.0)
 """An adapter's updates are a step later already. With a residual they would overshoot at the highest useful rates."""
 ALL_WEIGHTS = Tuning(kept_in_tiles=0.4)
 ALL_WEIGHTS_WITH_MUON = Tuning(kept_in_tiles=0.5, expected_share=SIGNS_SHARE, damping=0.5, is_balanced=True)
+"""In plain torch, against no residual, damping or balancing, it lowers the loss of eight members by 0.015 in 486 steps
+(0.1 M parameters, five seeds). In runs two and four times as long it makes no difference (three and two seeds)."""
 
 
 class OuterStep:
